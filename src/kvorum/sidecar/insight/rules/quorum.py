@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvorum.common.pb import insightpb as pb
+from kvorum.sidecar.insight.rules.advice import remedy
 from kvorum.sidecar.insight.rules.scene import Scene
 from kvorum.sidecar.insight.rules.words import listed, members, number, sentence
 
@@ -50,14 +51,6 @@ def lost_at(scene: Scene) -> int:
     heard = sorted(member.last_heard for member in scene.voters if member.silence)
     spared = len(scene.voters) - scene.majority
     return heard[spared] if len(heard) > spared else 0
-
-
-def remedy(silent: pb.MemberReport) -> str:
-    """Return the command to run on the machine of a member that is not responding. It is harmless
-    on other machines."""
-    # Only a refused connection shows that the member is not running. Otherwise, check first.
-    service = "etcd" if silent.release == "etcd" else "kvorum"
-    return f"systemctl {'start' if 'refused' in silent.silence else 'status'} {service}"
 
 
 def no_leader(scene: Scene) -> Iterator[pb.Finding]:
