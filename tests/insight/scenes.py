@@ -11,6 +11,9 @@ from kvorum.sidecar.insight.rules.scene import Scene
 NOW: Final = 1_797_800_000_000
 DAY: Final = 86_400_000
 GIB: Final = 1 << 30
+SERVICE: Final = pb.Launch(
+    by=pb.Launch.SYSTEMD, name="kvorum", data_dir="/var/lib/kvorum/data", has_tokens=True
+)
 
 
 def member(name: str, **fields: Any) -> pb.MemberReport:
@@ -38,13 +41,14 @@ def member(name: str, **fields: Any) -> pb.MemberReport:
         "disk_size": 500 * GIB,
         "calls": 400.0,
         "cpu": 0.3,
+        "launch": SERVICE,
     }
     return pb.MemberReport(**(sound | fields))
 
 
 def silent(name: str, why: str = "connection refused", **fields: Any) -> pb.MemberReport:
     number = int(name[1:])
-    heard = {"last_heard": NOW - 60_000 * number}
+    heard: dict[str, Any] = {"last_heard": NOW - 60_000 * number, "launch": SERVICE}
     return pb.MemberReport(id=number, name=name, silence=why, **(heard | fields))
 
 

@@ -57,8 +57,8 @@ def test_a_member_that_can_be_spared_is_only_silent() -> None:
         "n3 is not responding. No response within 1 s. If another member fails, writes will stop."
     )
     assert (finding.severity, finding.member, finding.column) == (pb.WARNING, "n3", "state")
-    # Something listens there: it may only be busy.
-    assert finding.command == "systemctl status kvorum"
+    # Something listens there, so starting it would do nothing.
+    assert finding.command == "systemctl restart kvorum"
 
 
 def test_a_silent_learner_costs_no_vote() -> None:
@@ -200,8 +200,8 @@ def test_the_next_step_out_of_a_full_database() -> None:
         ]
     )
     steps = [
-        (full(db_size_in_use=8 * GIB), None, "kvorumctl compaction 77"),
-        (full(db_size_in_use=8 * GIB), kept, "kvorumctl compaction 50"),
+        (full(db_size_in_use=8 * GIB), None, "kvorumctl compaction 77 --physical"),
+        (full(db_size_in_use=8 * GIB), kept, "kvorumctl compaction 50 --physical"),
         (full(db_size_in_use=2 * GIB), None, "kvorumctl defrag --cluster"),
         (full(db_size=2 * GIB, db_size_in_use=2 * GIB), None, "kvorumctl alarm disarm"),
     ]
@@ -239,7 +239,7 @@ def test_little_room_on_a_disk() -> None:
     [finding] = found("low-disk", member("n1", disk_free=12 * GIB), TWO, THREE)
     assert said(finding) == (
         "n1's disk is nearly full. 12 GiB of 500 GiB is free. If the disk fills up, the member"
-        " stops."
+        " stops. Delete other files on it, or enlarge it."
     )
     [urgent] = found("low-disk", member("n1", disk_free=GIB // 2), TWO, THREE)
     assert urgent.severity == pb.FAILING

@@ -74,7 +74,7 @@ def test_in_a_cluster_that_up_has_not_made(members: MemberFactory, kvorum: Path)
             check=False,
         )
 
-    assert "member add NAME --learner" in replace().stderr
+    assert "member add NAME --learner" in replace().stdout
     peer_url = f"http://127.0.0.1:{second.peer_port}"
     with Client(first.endpoint) as client:
         client.cluster.add_member(peer_url, learner=True)

@@ -61,6 +61,7 @@ class SidecarFunctions:
         self.files = known.files
         self.insight = Insight(known, told)
         self._spawn(self.insight.count())
+        self._spawn(self.insight.launches.follow())
         if settings.backup_to:
             from kvorum.sidecar.backup.running import MemberBackups
 

@@ -53,7 +53,6 @@ def test_a_cluster_that_is_well_and_one_that_is_not(kvorum_cluster: Cluster) -> 
     # What was found is used again for a second.
     lines = wait_for(lambda: failing(kvorum_cluster.endpoints), "fault")
     assert lines[0] == "FAILING  Writes are refused: 1 of 3 members up, 2 needed"
-    assert "         do: systemctl start kvorum   (on " in "\n".join(lines)
 
 
 def test_a_user_without_a_majority(kvorum_cluster: Cluster) -> None:

@@ -203,6 +203,12 @@ class AsyncCluster(_Room):
         """Turn a learner into a voting member."""
         await self._ask(methods.MEMBER_PROMOTE, pb.MemberPromoteRequest(ID=_id(member)))
 
+    async def update_member(self, member: int, *peer_urls: str) -> None:
+        """Change the URLs at which the other members can reach a member."""
+        urls = [text("a peer URL", url) for url in peer_urls]
+        request = pb.MemberUpdateRequest(ID=_id(member), peerURLs=urls)
+        await self._ask(methods.MEMBER_UPDATE, request)
+
     async def remove_member(self, member: int) -> None:
         """Remove a member from the cluster."""
         await self._ask(methods.MEMBER_REMOVE, pb.MemberRemoveRequest(ID=_id(member)))

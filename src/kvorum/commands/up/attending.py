@@ -137,12 +137,11 @@ def welcome(home: Home, say: Say, *, invites: bool) -> None:
     """Return once the member can vote and serves clients. Raises Trouble, and the client's
     errors."""
     config = config_of(home.config)
-    peer_url = str(config.initial_advertise_peer_urls[0])
     access = home.access()
     if access is None:
         raise Trouble(f"Cannot read the cluster's credentials from {home.access_file}")
     with access.client() as client:
-        own = _started(client, peer_url, say)
+        own = _started(client, config, say)
         if own.learner:
             say(f"{own.name} joined as a learner. It can vote once it has copied all data.")
             promote(client, own.id)
@@ -153,7 +152,7 @@ def welcome(home: Home, say: Say, *, invites: bool) -> None:
         write(home.access_file, own_access.text())
     with own_access.client() as client:
         # This asks the member itself, which refuses until it knows that it can vote.
-        _started(client, peer_url, say)
+        _started(client, config, say)
         voters = sum(not member.learner for member in client.cluster.members())
         say(f"{own.name} is ready at {config.advertise_client_urls[0]}. {outlook(voters)}")
         if invites:
@@ -166,15 +165,21 @@ def _own_url(config: ServerConfig) -> str:
     return str(config.listen_client_urls[0].for_neighbours)
 
 
-def _started(client: Client, peer_url: str, say: Say) -> Member:
-    """Return this member once the cluster knows that it has started."""
+def _started(client: Client, config: ServerConfig, say: Say) -> Member:
+    """Return this member once the cluster knows that it has started, and where it is."""
+    peer_urls = list(map(str, config.initial_advertise_peer_urls))
+    published = (config.name, sorted(map(str, config.advertise_client_urls)))
     began = time.monotonic()
     told = False
     while True:
         try:
             for member in client.cluster.members():
-                if peer_url in member.peer_urls and member.name:
+                if peer_urls[0] in member.peer_urls and member.name:
                     return member
+                # A member publishes its client URLs at each start, but not its peer URLs.
+                if (member.name, sorted(member.client_urls)) == published:
+                    client.cluster.update_member(member.id, *peer_urls)
+                    say(f"The other members now reach {member.name} at {peer_urls[0]}.")
         except (Unavailable, OutcomeUnknown):
             pass  # it will serve in a moment, or once a majority is running
         if not told and time.monotonic() - began > _PATIENCE:

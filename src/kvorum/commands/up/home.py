@@ -70,6 +70,8 @@ class Home:
         self.join_key = self._path("join.key")
         """The private key that decrypts the cluster's secrets while this machine joins. It is
         deleted once they have arrived."""
+        self.address = self._path("address")
+        """The advertised address, as of the last start at which the machine had it."""
         self.replaced = self._path("replaced")
         """The member that this machine replaces, as the user typed it. After an interruption, that
         member may already be removed from the cluster."""
@@ -99,6 +101,10 @@ def write(path: str, content: str) -> None:
     os.makedirs(folder, mode=0o700, exist_ok=True)
     half = f"{path}.part"
     with open(os.open(half, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+        # If root edits the files of a service, the service's user must still be able to read them.
+        owner = os.stat(folder)
+        if os.geteuid() == 0 and owner.st_uid != 0:
+            os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
         file.write(content.encode())
     durable_rename(half, path)
 

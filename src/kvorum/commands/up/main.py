@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
-from kvorum.commands.up import decide, joining
+from kvorum.commands.up import decide, joining, moving
 from kvorum.commands.up.attending import attend
 from kvorum.commands.up.certificates import certify, config_of
 from kvorum.commands.up.errors import Trouble
@@ -23,7 +23,7 @@ from kvorum.commands.up.founding import complete, found, give_up
 from kvorum.commands.up.home import SHARED, VARIABLE, Home, folder_for, write
 from kvorum.commands.up.tokens import parse_token
 from kvorum.common.config.resolve import default_host
-from kvorum.common.net.urls import URL
+from kvorum.common.net.urls import EVERYWHERE, URL
 from kvorum.common.stdio import shown_lines
 
 Start = Callable[[list[str]], int]
@@ -36,7 +36,8 @@ _LOG_END: Final = 1 << 16
 _ABOUT: Final = """\
 Start a member with secure defaults: TLS, authentication, a quota, and automatic compaction. The
 first run creates a new cluster, or joins an existing one if you pass --join. Later runs start the
-same member again. Its settings are in kvorum.yaml, which you can edit.
+same member again; with --listen or --advertise, they move it to another address. Its settings are
+in kvorum.yaml, which you can edit.
 """
 
 
@@ -114,9 +115,8 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument(
         "--listen",
         metavar="HOST[:PORT]",
-        default=_EVERYWHERE,
         help="listen for clients on this address, and for members on the next port (default:"
-        " %(default)s)",
+        f" {_EVERYWHERE})",
     )
     made.add_argument(
         "--advertise",
@@ -146,11 +146,7 @@ def prepare(home: Home, wanted: argparse.Namespace) -> None:
     if home.has_member:
         if wanted.join is not None:
             joining.check_same_cluster(home, parse_token(_token(wanted)))
-        config = config_of(home.config)
-        for url in (*config.listen_client_urls, *config.listen_peer_urls):
-            _require_free(url, "This member may already be running.")
-        if wanted.name or wanted.advertise or wanted.no_tls or wanted.listen != _EVERYWHERE:
-            say(f"Flags were ignored: this member already has its settings, in {home.config}")
+        _start_again(home, wanted)
     elif os.path.exists(home.data):
         raise Trouble(
             f"{home.data} was not created by `kvorum up`. Start that member in the same way as"
@@ -169,6 +165,30 @@ def prepare(home: Home, wanted: argparse.Namespace) -> None:
         )
     else:
         _found(home, wanted)
+    moving.note_address(home, config_of(home.config).advertise_client_urls[0].host, default_host())
+
+
+def _start_again(home: Home, wanted: argparse.Namespace) -> None:
+    """Prepare the start of an existing member, whose address may have changed."""
+    config = config_of(home.config)
+    old = moving.addresses_of(config)
+    listen, advertise = wanted.listen, wanted.advertise
+    if not listen and not advertise and moving.has_lost(home, old.advertised.host):
+        advertise = default_host() if moving.follows_route(home) else ""
+        say(f"This machine no longer has the address {old.advertised.host}.")
+        if not advertise:
+            say("If it has a new one, stop this member and run: kvorum up --advertise NEW_ADDRESS")
+    new = moving.destination(old, listen, advertise)
+    for url in (*config.listen_client_urls, *config.listen_peer_urls):
+        # An address that the member is leaving only has to be free if the machine still has it.
+        if new.listens == old.listens or url.host in EVERYWHERE or moving.is_local(url.host):
+            _require_free(url, "This member may already be running.")
+    if new != old:
+        _require_place(new)
+        moving.move(home, config, new)
+        say(f"{config.name} now listens on {new.listens.netloc} and advertises {new.advertised}.")
+    elif wanted.name or wanted.no_tls:
+        say(f"Flags were ignored: this member already has its settings, in {home.config}")
 
 
 def _found(home: Home, wanted: argparse.Namespace) -> None:
@@ -180,7 +200,9 @@ def _found(home: Home, wanted: argparse.Namespace) -> None:
             " password to the system's journal. Run `kvorum up` in a terminal first. If the member"
             f" is in another directory, set {VARIABLE} to that directory."
         )
-    at = decide.place(wanted.listen, wanted.advertise, default_host(), tls=not wanted.no_tls)
+    at = decide.place(
+        wanted.listen or _EVERYWHERE, wanted.advertise, default_host(), tls=not wanted.no_tls
+    )
     _require_place(at)
     name = decide.choose_name(wanted.name or "", socket.gethostname(), ())
     found(home, _settings(home, name, at), at, say)
@@ -189,7 +211,9 @@ def _found(home: Home, wanted: argparse.Namespace) -> None:
 def _join(home: Home, wanted: argparse.Namespace) -> None:
     token = parse_token(_token(wanted))
     server = joining.meet(token)
-    at = decide.place(wanted.listen, wanted.advertise, server.here, tls=token.has_tls)
+    at = decide.place(
+        wanted.listen or _EVERYWHERE, wanted.advertise, server.here, tls=token.has_tls
+    )
     _require_place(at)
     host = socket.gethostname()
     who = f"{wanted.name or host} at {at.advertised.netloc}"

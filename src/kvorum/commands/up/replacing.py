@@ -119,21 +119,23 @@ def _delete(client: Client, role: str) -> None:
     persist(lambda: client.auth.delete_role(role), errors.RoleNotFound.message)
 
 
-def persist(do: Callable[[], None], done: str) -> None:
+def persist(do: Callable[[], object], done: str) -> None:
     """Repeat a request until it succeeds. The error message ``done`` means that an earlier attempt
     has succeeded."""
     end = time.monotonic() + PATIENCE
     while True:
         try:
-            return do()
+            do()
         except Error as error:
             if error.message == done:
-                return None
+                return
             if error.message == errors.LearnerNotReady.message:
                 # The learner is still copying data, which may take long.
                 end = time.monotonic() + PATIENCE
             elif time.monotonic() > end or not is_passing(error):
                 raise
+        else:
+            return
         time.sleep(PAUSE)
 
 

@@ -137,6 +137,83 @@ class MembersResponse(_message.Message):
 Global___MembersResponse: _TypeAlias = MembersResponse  # noqa: Y015
 
 @_typing.final
+class Launch(_message.Message):
+    """How a member was started."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Supervisor:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _SupervisorEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Launch._Supervisor.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        NOT_KNOWN: Launch._Supervisor.ValueType  # 0
+        TERMINAL: Launch._Supervisor.ValueType  # 1
+        """or a supervisor that is not listed here"""
+        SYSTEMD: Launch._Supervisor.ValueType  # 2
+        SYSTEMD_USER: Launch._Supervisor.ValueType  # 3
+        DOCKER: Launch._Supervisor.ValueType  # 4
+        PODMAN: Launch._Supervisor.ValueType  # 5
+        KUBERNETES: Launch._Supervisor.ValueType  # 6
+
+    class Supervisor(_Supervisor, metaclass=_SupervisorEnumTypeWrapper): ...
+    NOT_KNOWN: Launch.Supervisor.ValueType  # 0
+    TERMINAL: Launch.Supervisor.ValueType  # 1
+    """or a supervisor that is not listed here"""
+    SYSTEMD: Launch.Supervisor.ValueType  # 2
+    SYSTEMD_USER: Launch.Supervisor.ValueType  # 3
+    DOCKER: Launch.Supervisor.ValueType  # 4
+    PODMAN: Launch.Supervisor.ValueType  # 5
+    KUBERNETES: Launch.Supervisor.ValueType  # 6
+
+    BY_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    COMMAND_FIELD_NUMBER: _builtins.int
+    PID_FIELD_NUMBER: _builtins.int
+    DATA_DIR_FIELD_NUMBER: _builtins.int
+    WAL_DIR_FIELD_NUMBER: _builtins.int
+    HAS_TOKENS_FIELD_NUMBER: _builtins.int
+    MEMBER_FIELD_NUMBER: _builtins.int
+    by: Global___Launch.Supervisor.ValueType
+    name: _builtins.str
+    """of the unit, the container or the pod"""
+    namespace: _builtins.str
+    """of the pod"""
+    command: _builtins.str
+    """starts it in a terminal; empty if that would show a secret"""
+    pid: _builtins.int
+    """only in a terminal"""
+    data_dir: _builtins.str
+    wal_dir: _builtins.str
+    """empty if the log is in data_dir"""
+    has_tokens: _builtins.bool
+    """`kvorum up` created the member, so its machine can make join tokens"""
+    member: _builtins.str
+    """the member's name, which the cluster forgets when it joins again"""
+    def __init__(
+        self,
+        *,
+        by: Global___Launch.Supervisor.ValueType = ...,
+        name: _builtins.str = ...,
+        namespace: _builtins.str = ...,
+        command: _builtins.str = ...,
+        pid: _builtins.int = ...,
+        data_dir: _builtins.str = ...,
+        wal_dir: _builtins.str = ...,
+        has_tokens: _builtins.bool = ...,
+        member: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "command", b"command", "data_dir", b"data_dir", "has_tokens", b"has_tokens", "member", b"member", "name", b"name", "namespace", b"namespace", "pid", b"pid", "wal_dir", b"wal_dir"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Launch: _TypeAlias = Launch  # noqa: Y015
+
+@_typing.final
 class MemberReport(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -193,6 +270,10 @@ class MemberReport(_message.Message):
     LEARNER_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
     REPAIRED_FIELD_NUMBER: _builtins.int
+    LAUNCH_FIELD_NUMBER: _builtins.int
+    PEER_URLS_FIELD_NUMBER: _builtins.int
+    COMPACTED_FIELD_NUMBER: _builtins.int
+    CORRUPT_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     name: _builtins.str
     state: Global___MemberReport.State.ValueType
@@ -233,6 +314,8 @@ class MemberReport(_message.Message):
     """also known if it did not respond"""
     repaired: _builtins.int
     """damaged records that were replaced with copies from other members"""
+    compacted: _builtins.int
+    """the revision of the last compaction"""
     @_builtins.property
     def client_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -247,6 +330,16 @@ class MemberReport(_message.Message):
 
     @_builtins.property
     def backup(self) -> Global___BackupReport: ...
+    @_builtins.property
+    def launch(self) -> Global___Launch:
+        """also known if it did not respond, from when it last did"""
+
+    @_builtins.property
+    def peer_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def corrupt(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """all IDs with a CORRUPT alarm, also of removed members; 0 means any member"""
+
     def __init__(
         self,
         *,
@@ -282,10 +375,14 @@ class MemberReport(_message.Message):
         learner: _builtins.bool = ...,
         backup: Global___BackupReport | None = ...,
         repaired: _builtins.int = ...,
+        launch: Global___Launch | None = ...,
+        peer_urls: _abc.Iterable[_builtins.str] | None = ...,
+        compacted: _builtins.int = ...,
+        corrupt: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "clock_offset", b"clock_offset", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "last_heard", b"last_heard", "memory", b"memory", "quota", b"quota", "started", b"started", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "clock_offset", b"clock_offset", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "last_heard", b"last_heard", "launch", b"launch", "memory", b"memory", "quota", b"quota", "started", b"started", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "alarms", b"alarms", "applied", b"applied", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "committed", b"committed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "id", b"id", "last_heard", b"last_heard", "leader", b"leader", "learner", b"learner", "memory", b"memory", "name", b"name", "quota", b"quota", "release", b"release", "repaired", b"repaired", "silence", b"silence", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "alarms", b"alarms", "applied", b"applied", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "committed", b"committed", "compacted", b"compacted", "corrupt", b"corrupt", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "id", b"id", "last_heard", b"last_heard", "launch", b"launch", "leader", b"leader", "learner", b"learner", "memory", b"memory", "name", b"name", "peer_urls", b"peer_urls", "quota", b"quota", "release", b"release", "repaired", b"repaired", "silence", b"silence", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__backup: _TypeAlias = _typing.Literal["backup"]  # noqa: Y015
     _WhichOneofArgType__backup: _TypeAlias = _typing.Literal["_backup", b"_backup"]  # noqa: Y015

@@ -2,6 +2,9 @@
 
 The member may have forgotten a vote or an entry that it has acknowledged, and catching up does not
 make that good. So the other members replace it: see `kvorum.member.server.cluster.rejoining`.
+
+After `kvorumctl member replace`, the cluster already has a learner with this member's URLs. The
+operator then moves the old data away, and writes the other members' peer URLs to `JOINING_AGAIN`.
 """
 
 from __future__ import annotations
@@ -53,7 +56,11 @@ async def rejoin(config: ServerConfig, http: HttpClient) -> ServerConfig | None:
 def _set_aside(config: ServerConfig) -> None:
     import shutil  # rarely needed
 
-    (Path(config.data_dir) / JOINING_AGAIN).touch()
+    mark = Path(config.data_dir) / JOINING_AGAIN
+    # An operator's file may belong to another user, so it is replaced instead of emptied.
+    empty = mark.with_suffix(".part")
+    empty.touch()
+    empty.replace(mark)
     for place in filter(None, (config.wal_dir, config.member_dir)):
         directory = Path(place)
         aside = directory.with_name(directory.name + SET_ASIDE)
@@ -65,12 +72,20 @@ def _set_aside(config: ServerConfig) -> None:
 
 
 async def _asked(config: ServerConfig, http: HttpClient) -> list[ClusterMember] | None:
-    own = json.dumps([str(url) for url in config.initial_advertise_peer_urls]).encode()
+    urls = sorted(map(str, config.initial_advertise_peer_urls))
+    own = json.dumps(urls).encode()
     others = list(others_of(config, SnapshotFiles(Path(config.snap_dir))))
+    with suppress(FileNotFoundError):
+        others[:0] = (Path(config.data_dir) / JOINING_AGAIN).read_text().split()
     for _ in range(ATTEMPTS if others else 0):
         for url in others:
             with suppress(OSError, ValueError, KeyError, TryAgain):
                 found = await http.request("GET", url, "/members", timeout=PATIENCE)
+                members = members_from_json(found.body)
+                # If the learner exists already, the others have nothing to do, and may run etcd.
+                waiting = (one for one in members if one.is_learner and not one.name)
+                if any(sorted(one.peer_urls) == urls for one in waiting):
+                    return members
                 cluster = {CLUSTER_ID: found.headers[CLUSTER_ID.lower()]}
                 reply = await http.request(
                     "POST", url, PATH, headers=cluster, body=own, timeout=PATIENCE

@@ -84,8 +84,12 @@ async def bootstrap(
 
 async def _identify(config: ServerConfig, http: HttpClient, names: Names) -> BootstrappedCluster:
     """Return the ids and the cluster of a member that has no data yet."""
+    mark = Path(config.data_dir) / JOINING_AGAIN
+    # An operator writes the other members' URLs there: see `kvorum.member.bootstrap.rejoin`.
+    if mark.exists() and mark.stat().st_size:
+        raise LostLog(f"{mark} requests that the member join its cluster again")
     if config.is_new_cluster:
-        if (Path(config.data_dir) / JOINING_AGAIN).exists():
+        if mark.exists():
             raise LostLog("joining the cluster again was interrupted")
         from kvorum.member.bootstrap.new_cluster import new_cluster
 

@@ -152,6 +152,8 @@ class Status(NamedTuple):
     used: int
     """The part of ``size`` that contains data."""
     quota: int
+    compacted: int
+    """The revision of the last compaction."""
     memory: int
     log_waits: float
     """Seconds for which the log's disk has not responded."""

@@ -35,10 +35,18 @@ class DiagnoseQuestion(Question):
         super().__init__(insight)
         self._scene = Shared(self.known.loop, self._look)
         self._whole = Shared(self.known.loop, self._diagnose)
+        self._state: tuple[object, ...] = ()
         self._course = Course()
         self._shown_course = Course()
 
     async def here(self, request: pb.DiagnoseRequest) -> pb.DiagnoseResponse:
+        # After a suggested command has run, suggest the next one, however soon the request comes.
+        status = await self.known.status()
+        state = (status.alarms, status.compacted, status.size if status.alarms else 0)
+        if state != self._state:
+            self._state = state
+            self._scene.forget()
+            self._whole.forget()
         return await self._whole.get()
 
     async def overview(self, request: pb.DiagnoseRequest) -> pb.DiagnoseResponse:

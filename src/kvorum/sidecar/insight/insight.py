@@ -14,6 +14,7 @@ from kvorum.sidecar.insight.audience import Audience, shown_to
 from kvorum.sidecar.insight.events import DiskWatch, EventLog
 from kvorum.sidecar.insight.grants import LeaseGrants
 from kvorum.sidecar.insight.known import Known
+from kvorum.sidecar.insight.launches import Launches
 from kvorum.sidecar.insight.others import Others
 from kvorum.sidecar.insight.pulse import Pulse
 from kvorum.sidecar.insight.questions import Question, questions
@@ -35,6 +36,7 @@ class Insight:
         self.writers = Writers()
         self.grants = LeaseGrants()
         self.others = Others(known)
+        self.launches = Launches(known, self.others)
         self.pulse = Pulse(known)
         self.events = EventLog(known, told)
         self.sizes = SizeRecorder(known.files, known.unix_time)
@@ -48,6 +50,7 @@ class Insight:
     def observe(self, report: Observed) -> None:
         """Record what the server reports."""
         self.known.observe(report)
+        self.launches.observe(report.connected)
         self.traffic.observe(report)
         self.writers.observe(report)
         self.grants.observe(report)

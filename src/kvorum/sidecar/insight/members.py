@@ -15,6 +15,7 @@ from kvorum.member.ipc.observed import Status
 from kvorum.member.membership import ClusterMember
 from kvorum.sidecar.insight.others import OF_ETCD, PATIENCE, Heard
 from kvorum.sidecar.insight.questions import Question
+from kvorum.sidecar.insight.rules.advice import NEVER_STARTED
 from kvorum.sidecar.insight.traffic_past import quantile
 from kvorum.version import ETCD_VERSION, VERSION
 
@@ -53,6 +54,11 @@ class MembersQuestion(Question):
         report.id = me.id
         report.name = me.name or self.known.config.name
         report.client_urls.extend(me.client_urls)
+        report.peer_urls.extend(me.peer_urls)
+        if self.insight.launches.own is not None:
+            report.launch.CopyFrom(self.insight.launches.own)
+        report.compacted = max(0, status.compacted)
+        report.corrupt.extend(of for of, alarm in status.alarms if alarm_name(alarm) == "CORRUPT")
         report.state, report.learner = _state(status, me), me.is_learner
         report.term, report.leader = status.term, status.leader
         report.committed, report.applied = status.committed, status.applied
@@ -119,7 +125,7 @@ class MembersQuestion(Question):
             if heard.answer is None:
                 report = self._of(heard.member, status)
                 # Members publish their names when they start.
-                report.silence = heard.silence if heard.member.name else "it was never started"
+                report.silence = heard.silence if heard.member.name else NEVER_STARTED
                 reports.append(report)
                 continue
             self.insight.pulse.answered(heard.member.id)
@@ -141,6 +147,8 @@ class MembersQuestion(Question):
             id=member.id,
             name=member.name or f"{member.id:x}",
             client_urls=member.client_urls,
+            peer_urls=member.peer_urls,
+            launch=self.insight.launches.of(member),
             learner=member.is_learner,
             alarms=_alarms(member.id, status),
             last_heard=None if heard is None else round(heard * 1000),

@@ -28,6 +28,10 @@ class Shared(Generic[T]):
         # If one caller is canceled, the others still need the result.
         return await asyncio.shield(self._found)
 
+    def forget(self) -> None:
+        """Make the next caller compute the result again, because it is known to be outdated."""
+        self._found = None
+
     async def _fill(self) -> T:
         try:
             return await self._find()

@@ -11,6 +11,7 @@ from kvorum.client import Client
 from kvorum.client.data import Member
 from kvorum.client.settings import Settings
 from kvorum.commands.tools.ctl.connection import Connection, check_words
+from kvorum.commands.tools.ctl.corrupt import add_again, corrupt_alarms, remove_corrupt
 from kvorum.commands.tools.ctl.show import write
 from kvorum.commands.tools.errors import BAD_ARGUMENTS, Failure
 from kvorum.commands.tools.options import Invocation
@@ -28,16 +29,26 @@ from kvorum.commands.up.replacing import (
 )
 
 _BY_HAND: Final = """\
-Only clusters that were created by `kvorum up` have tokens. In other clusters, run this command, and
-start the new member with the variables that it prints. Then run `kvorumctl member replace` again.
-    kvorumctl member add NAME --learner --peer-urls URL"""
+Add the new member with this command, using its own name and address:
+    kvorumctl member add NAME --learner --peer-urls {scheme}://HOST:2380
+Start it with an empty data directory and the variables that the command prints. Then run:
+    kvorumctl {last}
+"""
+_ELSEWHERE: Final = """\
+If `kvorum up` created this cluster, run this command on a member's machine instead, as the user who
+started the member. It then prints a single command for the new machine.
+"""
 
 
 def token(call: Invocation) -> int:
     """Print a join token. For scripts, standard output contains only the token."""
     check_words(call, 0, 0, "member token command accepts no arguments")
     with _client(call) as client:
-        made = _token(client)
+        try:
+            made = invite(home_here(os.environ), client)
+        except Trouble as trouble:
+            steps = _by_hand(client.cluster.members()[0], "member promote ID")
+            raise Failure(f"{trouble} Other clusters have no tokens. {steps.rstrip()}") from None
     if sys.stderr.isatty():
         sys.stderr.write(
             "To add a machine, run this on it within an hour: kvorum up --join TOKEN\n"
@@ -59,15 +70,21 @@ def _connect(settings: Settings, urls: list[str], user: str = "", password: str 
 
 
 def _token(client: Client) -> str:
+    """Return a join token, or an empty string if this machine cannot make one."""
     try:
         return str(invite(home_here(os.environ), client))
-    except Trouble as trouble:
-        raise Failure(f"{trouble}\n{_BY_HAND}") from None
+    except Trouble:
+        return ""
+
+
+def _by_hand(like: Member, last: str) -> str:
+    return _BY_HAND.format(scheme=like.peer_urls[0].partition(":")[0], last=last)
 
 
 def replace(call: Invocation) -> int:
     """Replace a member. If it is running, it is removed once its successor can vote. If it is down,
-    it is removed first. The cluster records each step, so an interrupted command can continue."""
+    or the cluster has a CORRUPT alarm, it is removed first. The cluster records each step, so an
+    interrupted command can continue."""
     name, *successor = check_words(call, 1, 2, "member name not provided")
     with _client(call) as client:
         members = client.cluster.members()
@@ -79,14 +96,24 @@ def replace(call: Invocation) -> int:
                 " member token`"
             )
         new = choose_successor(client, members, old, successor)
+        if corrupt_alarms(Connection(call)):
+            if (rest := remove_corrupt(call, members, old)) is not None:
+                with _client(rest) as others:
+                    if new is None:
+                        add_again(rest, others, old)
+                    else:
+                        _promote(others, new)
+            return 0
         if runs(old, partial(_connect, Connection(call).session.settings)):
             return _replace_running(client, old, new)
         remove(client, old.id)
         write(f"Removed {name} from the cluster. It was not running.\n")
-        if new is None:
-            write(f"On the machine that replaces it, run: kvorum up --join {_token(client)}\n")
-        else:
+        if new is not None:
             _promote(client, new)
+        elif made := _token(client):
+            write(f"On the machine that replaces it, run: kvorum up --join {made}\n")
+        else:
+            write(_by_hand(old, "member promote ID"))
     return 0
 
 
@@ -119,10 +146,11 @@ def choose_successor(
 
 def _replace_running(client: Client, old: Member, new: Member | None) -> int:
     if new is None:
-        write(
-            f"{old.name} stays in the cluster until its successor can vote. On the new machine,"
-            f" run:\nkvorum up --join {_token(client)} --replace {old.name}\n"
-        )
+        write(f"{old.name} stays in the cluster until its successor can vote. ")
+        if made := _token(client):
+            write(f"On the new machine, run:\nkvorum up --join {made} --replace {old.name}\n")
+        else:
+            write(_by_hand(old, f"member replace {old.name}") + _ELSEWHERE)
         return 0
     intend(client, old.id, new.id)
     _promote(client, new)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
@@ -56,6 +58,7 @@ class Questions:
             "status": self.status,
             "commit": self.parts.state.backend.until_committed,
             "compacted": lambda: int(self.parts.upkeep.compactions.deleted),
+            "process": lambda: (os.getpid(), os.getppid(), sys.argv),
             "fresh": self.fresh,
             "open files": self.open_files,
             "http": self.request,
@@ -88,6 +91,7 @@ class Questions:
             state.backend.size(),
             state.backend.size_in_use(),
             state.quota.limit,
+            int(state.store.compact_rev),
             resident_bytes(),
             # The first tick may have come right after the write began, so it does not count.
             max(0, raft.log_waits - 1) * self.config.tick,

@@ -1,13 +1,128 @@
-"""Which command fits a member, given how it was set up and how it runs."""
+"""Which command fits a member, given how it was set up and how it runs.
+
+A suggested command must work when it is pasted. If none is known to work, these functions return an
+empty string, and the finding says in words what to do. Other members supply the parts of a command,
+so every part is quoted.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+from shlex import join, quote
+from typing import Final
+
 from kvorum.common.pb import insightpb as pb
 
+_TOOLS: Final = {
+    pb.Launch.SYSTEMD: "systemctl",
+    pb.Launch.SYSTEMD_USER: "systemctl --user",
+    pb.Launch.DOCKER: "docker",
+    pb.Launch.PODMAN: "podman",
+}
+"""The programs that have the subcommands ``start``, ``stop`` and ``restart``."""
+_CONTAINERS: Final = (pb.Launch.DOCKER, pb.Launch.PODMAN)
+NEVER_STARTED: Final = "it was never started"
+"""The ``silence`` of a member that was added to the cluster, but has not joined it yet."""
 
-def remedy(silent: pb.MemberReport) -> str:
-    """Return the command to run on the machine of a member that is not responding. It is harmless
-    on other machines."""
-    # Only a refused connection shows that the member is not running. Otherwise, check first.
-    service = "etcd" if silent.release == "etcd" else "kvorum"
-    return f"systemctl {'start' if 'refused' in silent.silence else 'status'} {service}"
+
+def remedy(silent: pb.MemberReport, members: Iterable[pb.MemberReport] = ()) -> str:
+    """Return the command that brings back a member that is not responding. ``members`` are all
+    members of its cluster."""
+    if silent.silence == NEVER_STARTED:
+        return rejoin(silent, members)
+    if "refused" in silent.silence:
+        return start(silent.launch)
+    # A restart corrects neither a certificate nor a clock.
+    if "certificate" in silent.silence or "TLS" in silent.silence:
+        return ""
+    return revive(silent.launch)
+
+
+def machine(member: pb.MemberReport) -> str:
+    """Return the member on whose machine to run `remedy`; empty if any machine will do."""
+    if member.launch.by == pb.Launch.KUBERNETES:
+        return ""
+    return member.launch.member or member.name
+
+
+def start(launch: pb.Launch) -> str:
+    """Return the command that starts a member that is not running."""
+    if launch.by == pb.Launch.KUBERNETES:
+        # Kubernetes already restarts it, so the question is why it keeps stopping.
+        return _kubectl(launch, "logs", "--previous", "--tail=20", launch.name)
+    if launch.by in _TOOLS:
+        return f"{_TOOLS[launch.by]} start {quote(launch.name)}"
+    return launch.command
+
+
+def revive(launch: pb.Launch) -> str:
+    """Return the command for a member that may be frozen, or may not be running."""
+    if launch.by == pb.Launch.KUBERNETES:
+        return _kubectl(launch, "delete", "pod", launch.name)
+    if launch.by in _TOOLS:
+        return f"{_TOOLS[launch.by]} restart {quote(launch.name)}"
+    if not launch.pid:
+        return ""
+    # This undoes Ctrl-Z. Unlike other signals, it is harmless if another process has the ID by now.
+    resume = f"kill -CONT {launch.pid}"
+    return f"{resume} || ({launch.command})" if launch.command else resume
+
+
+def rejoin(learner: pb.MemberReport, members: Iterable[pb.MemberReport]) -> str:
+    """Return the command that starts a removed member as the ``learner`` that was added in its
+    place. It keeps its settings, and its old data is set aside: see `member.bootstrap.rejoin`."""
+    launch = learner.launch
+    if not learner.learner or not launch.data_dir or not start(launch):
+        return ""
+    if launch.by == pb.Launch.KUBERNETES:
+        # With an empty volume, the pods of deploy/ join by themselves.
+        claim = _kubectl(launch, "delete", "--wait=false", "pvc", f"data-{launch.name}")
+        return f"{claim} && {revive(launch)}"
+    urls = [url for one in members if one.id != learner.id for url in one.peer_urls]
+    places = filter(None, (f"{launch.data_dir}/member", launch.wal_dir))
+    steps = [
+        # The test lets the command be repeated.
+        f"{{ [ ! -e {quote(place)} ] || {join(['mv', place, f'{place}.{learner.id:x}'])}; }}"
+        for place in places
+    ]
+    steps.append(f"echo {join(urls)} > {quote(f'{launch.data_dir}/joining-again')}")
+    prepare = " && ".join(steps)
+    if launch.by in _CONTAINERS:
+        tool, name = _TOOLS[launch.by], quote(launch.name)
+        image = f"$({tool} inspect -f '{{{{.Image}}}}' {name})"
+        prepare = (
+            f"{tool} run --rm --volumes-from {name} --entrypoint sh {image} -c {quote(prepare)}"
+        )
+    if launch.by in _TOOLS:
+        # A supervisor may keep restarting the removed member.
+        prepare = f"{_TOOLS[launch.by]} stop {quote(launch.name)} && {prepare}"
+    return f"{prepare} && {start(launch)}"
+
+
+def _kubectl(launch: pb.Launch, *words: str) -> str:
+    return join(["kubectl", *(("-n", launch.namespace) if launch.namespace else ()), *words])
+
+
+def replace(member: pb.MemberReport) -> str:
+    """Return the command that replaces a member, or prints the steps to do so."""
+    return f"kvorumctl member replace {quote(member.name)}"
+
+
+def grow(members: Sequence[pb.MemberReport]) -> str:
+    """Return the command that prints how to add a member. There is none if a learner is already
+    joining, or if the operator has to choose the new member's name and URL."""
+    is_joining = any(one.learner for one in members)
+    return "kvorumctl member token" if inviter(members) and not is_joining else ""
+
+
+def inviter(members: Iterable[pb.MemberReport]) -> str:
+    """Return a member on whose machine join tokens can be made; empty if there is none."""
+    return next((one.name for one in members if one.launch.has_tokens and not one.silence), "")
+
+
+def largest_files(member: pb.MemberReport) -> str:
+    """Return the command that shows what fills a member's disk."""
+    launch = member.launch
+    if not launch.data_dir or launch.by in (*_CONTAINERS, pb.Launch.KUBERNETES):
+        return ""
+    return f'du -xah "$(stat -Lc %m {quote(launch.data_dir)})" | sort -rh | head -20'

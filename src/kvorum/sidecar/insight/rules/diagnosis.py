@@ -22,7 +22,7 @@ class Rule(NamedTuple):
 RULES: Final = (
     Rule("no-majority", quorum.no_majority, "Writes work again."),
     Rule("no-leader", quorum.no_leader, "The cluster has a leader again."),
-    Rule("corrupt", room.corrupt, "The CORRUPT alarm for {member} was cleared."),
+    Rule("corrupt", room.corrupt, "The CORRUPT alarm was cleared."),
     Rule("full", room.full, "Writes work again: the database has free space."),
     Rule("slow-disk", odd.slow_disk, "{member}'s disk is fast again."),
     Rule("damaged-disk", odd.damaged_disk, "No more damage has been found since {member} started."),

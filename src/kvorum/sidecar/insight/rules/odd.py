@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from kvorum.common.pb import insightpb as pb
+from kvorum.sidecar.insight.rules import advice
 from kvorum.sidecar.insight.rules.limits import SLOW_SYNC
 from kvorum.sidecar.insight.rules.scene import Scene
 from kvorum.sidecar.insight.rules.words import listed, middle, percent, seconds
@@ -44,7 +45,7 @@ def slow_disk(scene: Scene) -> Iterator[pb.Finding]:
         if member.sync_p99 >= ODD * usual:
             than = f", compared to {seconds(usual)} on {_names(quick)}" if quick else _NORMAL
             finding = _slow(scene, member, f"{member.name}'s disk is slow.", than)
-            finding.command = f"kvorumctl member replace {member.name}"
+            finding.command, finding.on = advice.replace(member), advice.inviter(scene.members)
             yield finding
 
 
@@ -59,7 +60,8 @@ def damaged_disk(scene: Scene) -> Iterator[pb.Finding]:
                 fault=f"{member.name}'s disk damages data.",
                 figures=f"{member.repaired:,} {records} repaired with the other members' copies.",
                 member=member.name,
-                command=f"kvorumctl member replace {member.name}",
+                command=advice.replace(member),
+                on=advice.inviter(scene.members),
             )
 
 

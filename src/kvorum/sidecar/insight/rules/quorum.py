@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules.advice import remedy
+from kvorum.sidecar.insight.rules.advice import grow, inviter, machine, remedy
 from kvorum.sidecar.insight.rules.scene import Scene
 from kvorum.sidecar.insight.rules.words import listed, members, number, sentence
 
@@ -31,8 +31,8 @@ def no_majority(scene: Scene) -> Iterator[pb.Finding]:
         fault="The cluster has lost its majority, so writes are refused.",
         figures=f"Start {who} again. Writes then resume within seconds.",
         since=lost_at(scene) or None,
-        command=remedy(last),
-        on=last.name,
+        command=remedy(last, scene.members),
+        on=machine(last),
         member=last.name,
         column="state",
     )
@@ -76,8 +76,8 @@ def silent(scene: Scene) -> Iterator[pb.Finding]:
             fault=f"{member.name} is not responding.",
             figures=f"{sentence(member.silence)}{stops}",
             since=member.last_heard or None,
-            command=remedy(member),
-            on=member.name,
+            command=remedy(member, scene.members),
+            on=machine(member),
             member=member.name,
             column="state",
         )
@@ -95,7 +95,8 @@ def even(scene: Scene) -> Iterator[pb.Finding]:
             fault=f"The cluster has {number(count)} voting members.",
             figures=f"It survives {failures(survived)}. With {number(count + 1)}, it would survive"
             f" {number(survived + 1)}.",
-            command="kvorumctl member token",
+            command=grow(scene.members),
+            on=inviter(scene.members),
         )
 
 

@@ -1,0 +1,143 @@
+"""The part of ``member replace`` that ends a CORRUPT alarm.
+
+The alarm refuses all writes, so no successor could join first. Instead, the member is removed, the
+alarm is cleared, and a learner is added with the same URLs, so that the machine can join again.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import suppress
+from functools import partial
+
+from kvorum.client import Client
+from kvorum.client.data import Member
+from kvorum.client.errors import Error
+from kvorum.client.methods import ALARM, HASH_KV, MEMBER_REMOVE
+from kvorum.commands.tools.ctl.connection import Connection
+from kvorum.commands.tools.ctl.endpoints import ask_all
+from kvorum.commands.tools.ctl.insights import MEMBERS
+from kvorum.commands.tools.ctl.show import write
+from kvorum.commands.tools.errors import Failure
+from kvorum.commands.tools.options import Invocation
+from kvorum.commands.up.replacing import persist
+from kvorum.common import errors
+from kvorum.common.pb import etcdserverpb as pb
+from kvorum.common.pb import insightpb
+from kvorum.sidecar.insight.rules import advice
+
+Hashes = dict[str, tuple[int, int]]
+"""By member name: the hash of its keys, and the revision of its last compaction."""
+
+
+def corrupt_alarms(connection: Connection) -> list[int]:
+    """Return the member IDs in all CORRUPT alarms."""
+    alarms = connection.ask(ALARM, pb.AlarmRequest(action=pb.AlarmRequest.GET)).alarms
+    return [alarm.memberID for alarm in alarms if alarm.alarm == pb.CORRUPT]
+
+
+def remove_corrupt(call: Invocation, members: list[Member], old: Member) -> Invocation | None:
+    """Remove a member, and clear the CORRUPT alarms if the remaining members have the same data.
+    Return the call with their endpoints, or None if the alarm is still active."""
+    others = [member for member in members if member != old]
+    urls = [url for member in others for url in member.client_urls]
+    if not urls:
+        raise Failure(
+            f"{old.name} has the only copy of the data. Restore the cluster from a backup"
+        )
+    # The given endpoints come last, because the removed member may be among them.
+    rest = Invocation(
+        call.path, call.words, {**call.given, "endpoints": [*urls, *call["endpoints"]]}, call.behind
+    )
+    connection = Connection(rest)
+    hashes = _hashes(connection, members)
+    check_culprit(old.name, hashes, len(members))
+    accused = corrupt_alarms(connection)
+    # An accused member that does not respond may still have the wrong data.
+    unchecked = [one.name for one in others if one.id in accused and one.name not in hashes]
+    if old.id not in accused and 0 not in accused and len(set(hashes.values())) < 2:
+        raise Failure(
+            f"the CORRUPT alarm is not for {old.name}. To resolve it first, run `kvorumctl doctor`"
+        )
+    request = pb.MemberRemoveRequest(ID=old.id)
+    persist(lambda: connection.ask(MEMBER_REMOVE, request), errors.MemberNotFound.message)
+    write(f"Removed {old.name} from the cluster.\n")
+    hashes.pop(old.name, None)
+    if unchecked or len(set(hashes.values())) > 1:
+        if not unchecked and all(one.id not in accused for one in others):
+            # Otherwise, `doctor` would suggest clearing the removed member's alarm.
+            connection.ask(
+                ALARM, pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=pb.CORRUPT)
+            )
+        write("The data of other members differs, too. Run `kvorumctl doctor` again.\n")
+        return None
+    for member in accused:
+        clear = pb.AlarmRequest(
+            action=pb.AlarmRequest.DEACTIVATE, memberID=member, alarm=pb.CORRUPT
+        )
+        persist(partial(connection.ask, ALARM, clear), "")
+    write("Cleared the CORRUPT alarm. The cluster accepts reads and writes again.\n")
+    return rest
+
+
+def _hashes(connection: Connection, members: list[Member]) -> Hashes:
+    """Return the hashes of the members that respond. They are for each member's latest revision,
+    which should be the same everywhere, because the alarm refuses writes."""
+    names = {member.client_urls[0]: member.name for member in members if member.client_urls}
+    request = pb.HashKVRequest()
+    told = ask_all(connection, list(names), lambda link, at: link.ask(HASH_KV, request, at=at))
+    return {
+        names[one.endpoint]: (one.answer.hash, one.answer.compact_revision)
+        for one in told
+        if one.answer is not None
+    }
+
+
+def check_culprit(name: str, hashes: Hashes, members: int) -> None:
+    """Raise Failure if this member agrees with the majority, and another one does not. An etcd
+    leader whose own data is wrong raises the alarm for a healthy follower."""
+    own = hashes.get(name)
+    differing = [other for other, found in hashes.items() if found != own]
+    if own is not None and differing and Counter(hashes.values())[own] > members // 2:
+        raise Failure(
+            f"{name} has the same data as the majority, but {differing[0]} does not. Nothing was"
+            f" changed. Run this instead: kvorumctl member replace {differing[0]}"
+        )
+
+
+def add_again(call: Invocation, client: Client, old: Member) -> None:
+    """Add a learner with the URLs of a removed member, and print how to start it."""
+    persist(
+        lambda: client.cluster.add_member(*old.peer_urls, learner=True), errors.PeerURLExist.message
+    )
+    members = client.cluster.members()
+    new = next(member for member in members if member.peer_urls == old.peer_urls)
+    if command := _rejoin_command(call, new):
+        write(
+            f"{old.name} can now rejoin and copy the data from the others. Its old data is kept. On"
+            f" its machine, run:\n{command}\n"
+        )
+        return
+    cluster = ",".join(
+        f"{old.name if member == new else member.name}={url}"
+        for member in members
+        for url in member.peer_urls
+    )
+    write(
+        f"{old.name} can now rejoin. On its machine, move its data directory away, and start it"
+        f" with these settings:\n    --initial-cluster={cluster} --initial-cluster-state=existing\n"
+        f"Once it is running, let it vote:\n    kvorumctl member promote {new.id:x}\n"
+    )
+
+
+def _rejoin_command(call: Invocation, new: Member) -> str:
+    """Return the command for the member's machine; empty if the others do not know how it ran."""
+    connection = Connection(call)
+    for name in connection.endpoints:
+        with suppress(Error):  # etcd does not have this method
+            request = insightpb.MembersRequest()
+            reports = connection.ask(MEMBERS, request, at=connection.at(name)).members
+            for report in reports:
+                if report.id == new.id and (command := advice.rejoin(report, reports)):
+                    return command
+    return ""
