@@ -11,9 +11,7 @@ from kvorum.sidecar.insight.rules.scene import Scene
 NOW: Final = 1_797_800_000_000
 DAY: Final = 86_400_000
 GIB: Final = 1 << 30
-SERVICE: Final = pb.Launch(
-    by=pb.Launch.SYSTEMD, name="kvorum", data_dir="/var/lib/kvorum/data", has_tokens=True
-)
+SERVICE: Final = pb.Launch(by=pb.Launch.SYSTEMD, name="kvorum")
 
 
 def member(name: str, **fields: Any) -> pb.MemberReport:
@@ -41,7 +39,6 @@ def member(name: str, **fields: Any) -> pb.MemberReport:
         "disk_size": 500 * GIB,
         "calls": 400.0,
         "cpu": 0.3,
-        "launch": SERVICE,
     }
     return pb.MemberReport(**(sound | fields))
 

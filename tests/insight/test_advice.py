@@ -59,6 +59,19 @@ def test_a_frozen_member() -> None:
     assert pod == ("kubectl -n prod delete pod kvorum-2", "")
 
 
+def test_the_next_step_to_a_third_voter() -> None:
+    def step(*members: pb.MemberReport) -> tuple[str, str]:
+        [finding] = found("even", *members)
+        return finding.command, finding.on
+
+    assert step(ONE, TWO) == ("", "")
+    assert step(ONE, member("n2", launch=pb.Launch(has_tokens=True))) == (
+        "kvorumctl member token",
+        "n2",
+    )
+    assert step(ONE, TWO, member("n3", learner=True)) == ("kvorumctl member promote 3", "")
+
+
 def test_no_compaction_is_suggested_twice() -> None:
     full = member("n1", alarms=["NOSPACE"], db_size=8 * GIB, db_size_in_use=8 * GIB, compacted=77)
     [finding] = found("full", full, TWO, THREE)

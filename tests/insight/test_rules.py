@@ -78,7 +78,7 @@ def test_an_even_number_of_voters() -> None:
     [two] = found("even", ONE, TWO)
     assert said(two) == (
         "The cluster has two voting members. It survives no failures. With three, it would survive"
-        " one."
+        " one. Add one with `kvorumctl member add NAME --learner --peer-urls URL`."
     )
     assert two.severity == pb.WARNING
     [four] = found("even", ONE, TWO, THREE, member("n4"))

@@ -250,7 +250,7 @@ def ask_about_members(shown: Overview, faults: Faults) -> None:
         "What should I do now?",
         faults.fails,
         (shown.to_do, r"m3 is not responding\."),
-        (shown.to_do, r"on m3\s+.*kvorum .*--name.m3"),
+        (shown.to_do, "Start it in the same way as before"),
     )
     shown.asked("Can I write now?", faults.fails_too, (shown.fact("writes"), "Writes are refused"))
     # Whoever has taken the backups may be gone, and what it has said is not.

@@ -173,7 +173,6 @@ class Launch(_message.Message):
     COMMAND_FIELD_NUMBER: _builtins.int
     PID_FIELD_NUMBER: _builtins.int
     DATA_DIR_FIELD_NUMBER: _builtins.int
-    WAL_DIR_FIELD_NUMBER: _builtins.int
     HAS_TOKENS_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
     by: Global___Launch.Supervisor.ValueType
@@ -186,8 +185,6 @@ class Launch(_message.Message):
     pid: _builtins.int
     """only in a terminal"""
     data_dir: _builtins.str
-    wal_dir: _builtins.str
-    """empty if the log is in data_dir"""
     has_tokens: _builtins.bool
     """`kvorum up` created the member, so its machine can make join tokens"""
     member: _builtins.str
@@ -201,13 +198,12 @@ class Launch(_message.Message):
         command: _builtins.str = ...,
         pid: _builtins.int = ...,
         data_dir: _builtins.str = ...,
-        wal_dir: _builtins.str = ...,
         has_tokens: _builtins.bool = ...,
         member: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "command", b"command", "data_dir", b"data_dir", "has_tokens", b"has_tokens", "member", b"member", "name", b"name", "namespace", b"namespace", "pid", b"pid", "wal_dir", b"wal_dir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "command", b"command", "data_dir", b"data_dir", "has_tokens", b"has_tokens", "member", b"member", "name", b"name", "namespace", b"namespace", "pid", b"pid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

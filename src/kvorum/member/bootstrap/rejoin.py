@@ -4,7 +4,7 @@ The member may have forgotten a vote or an entry that it has acknowledged, and c
 make that good. So the other members replace it: see `kvorum.member.server.cluster.rejoining`.
 
 After `kvorumctl member replace`, the cluster already has a learner with this member's URLs. The
-operator then moves the old data away, and writes the other members' peer URLs to `JOINING_AGAIN`.
+operator then writes the other members' peer URLs to `JOINING_AGAIN`, and starts the member.
 """
 
 from __future__ import annotations

@@ -49,6 +49,10 @@ async def bootstrap(
         WALError, BackendError: a file cannot be opened, is damaged, or is in use.
     """
     places = Directories.make(config)
+    mark = Path(config.data_dir) / JOINING_AGAIN
+    # An operator writes the other members' URLs there: see `kvorum.member.bootstrap.rejoin`.
+    if mark.exists() and mark.stat().st_size:
+        raise LostLog(f"{mark} requests that the member join its cluster again")
 
     async def identify() -> BootstrappedCluster:
         return await _identify(config, http, names or Names())
@@ -84,12 +88,8 @@ async def bootstrap(
 
 async def _identify(config: ServerConfig, http: HttpClient, names: Names) -> BootstrappedCluster:
     """Return the ids and the cluster of a member that has no data yet."""
-    mark = Path(config.data_dir) / JOINING_AGAIN
-    # An operator writes the other members' URLs there: see `kvorum.member.bootstrap.rejoin`.
-    if mark.exists() and mark.stat().st_size:
-        raise LostLog(f"{mark} requests that the member join its cluster again")
     if config.is_new_cluster:
-        if mark.exists():
+        if (Path(config.data_dir) / JOINING_AGAIN).exists():
             raise LostLog("joining the cluster again was interrupted")
         from kvorum.member.bootstrap.new_cluster import new_cluster
 

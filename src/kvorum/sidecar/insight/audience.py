@@ -53,9 +53,7 @@ FIELDS: Final[Mapping[str, _Seen]] = {
         " disk_size certificates calls call_p99 alarms memory cpu term leader learner backup"
         " repaired"
     ),
-    "insightpb.Launch": _Seen(
-        "by name namespace has_tokens member", root="command pid data_dir wal_dir"
-    ),
+    "insightpb.Launch": _Seen("by name namespace has_tokens member", root="command pid data_dir"),
     "insightpb.BackupReport": _Seen(
         "member name taking rank newest full tested waiting encrypted",
         root="archive signing_key",

@@ -58,8 +58,6 @@ def launch_of(process: Process, config: ServerConfig) -> pb.Launch | None:
     launch = _supervisor(process)
     launch.member = config.name
     launch.data_dir = os.path.join(process.folder, config.data_dir)
-    if config.wal_dir:
-        launch.wal_dir = os.path.join(process.folder, config.wal_dir)
     home = os.path.dirname(launch.data_dir)
     launch.has_tokens = os.path.exists(os.path.join(home, "kvorumctl.env"))
     if launch.by == pb.Launch.TERMINAL:
@@ -200,9 +198,13 @@ class Launches:
             return  # the next report causes another attempt
         self._unasked.discard(member)
         reports = heard.answer.members if heard.answer else ()
-        self._note(heard.member, reports[0].launch if reports else pb.Launch())
+        self.note(heard.member, reports[0].launch if reports else pb.Launch())
 
-    def _note(self, member: ClusterMember, launch: pb.Launch) -> None:
+    def note(self, member: ClusterMember, launch: pb.Launch) -> None:
+        """Remember what a member has just reported."""
+        if self.of(member) == launch:
+            return
+        self._news.set()
         urls = set(member.peer_urls)
         rest = [one for one in self._kept if one.id != member.id and not urls & {*one.peer_urls}]
         self._kept = [*rest, _report(member, launch)][-MAX_KEPT:]

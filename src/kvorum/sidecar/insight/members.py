@@ -130,6 +130,7 @@ class MembersQuestion(Question):
                 continue
             self.insight.pulse.answered(heard.member.id)
             for report in heard.answer.members:
+                self.insight.launches.note(heard.member, report.launch)
                 report.clock_offset = _least_offset(report.clock_offset, heard.seconds)
                 reports.append(report)
         now = round(self.known.unix_time() * 1000)

@@ -12,6 +12,7 @@ from shlex import join, quote
 from typing import Final
 
 from kvorum.common.pb import insightpb as pb
+from kvorum.sidecar.insight.rules.scene import MANY_ENTRIES
 
 _TOOLS: Final = {
     pb.Launch.SYSTEMD: "systemctl",
@@ -19,7 +20,7 @@ _TOOLS: Final = {
     pb.Launch.DOCKER: "docker",
     pb.Launch.PODMAN: "podman",
 }
-"""The programs that have the subcommands ``start``, ``stop`` and ``restart``."""
+"""The programs that have the subcommands ``start`` and ``restart``."""
 _CONTAINERS: Final = (pb.Launch.DOCKER, pb.Launch.PODMAN)
 NEVER_STARTED: Final = "it was never started"
 """The ``silence`` of a member that was added to the cluster, but has not joined it yet."""
@@ -33,9 +34,7 @@ def remedy(silent: pb.MemberReport, members: Iterable[pb.MemberReport] = ()) -> 
     if "refused" in silent.silence:
         return start(silent.launch)
     # A restart corrects neither a certificate nor a clock.
-    if "certificate" in silent.silence or "TLS" in silent.silence:
-        return ""
-    return revive(silent.launch)
+    return "" if _is_rejected(silent) else revive(silent.launch)
 
 
 def machine(member: pb.MemberReport) -> str:
@@ -79,24 +78,34 @@ def rejoin(learner: pb.MemberReport, members: Iterable[pb.MemberReport]) -> str:
         claim = _kubectl(launch, "delete", "--wait=false", "pvc", f"data-{launch.name}")
         return f"{claim} && {revive(launch)}"
     urls = [url for one in members if one.id != learner.id for url in one.peer_urls]
-    places = filter(None, (f"{launch.data_dir}/member", launch.wal_dir))
-    steps = [
-        # The test lets the command be repeated.
-        f"{{ [ ! -e {quote(place)} ] || {join(['mv', place, f'{place}.{learner.id:x}'])}; }}"
-        for place in places
-    ]
-    steps.append(f"echo {join(urls)} > {quote(f'{launch.data_dir}/joining-again')}")
-    prepare = " && ".join(steps)
+    mark = f"echo {join(urls)} > {quote(f'{launch.data_dir}/joining-again')}"
     if launch.by in _CONTAINERS:
         tool, name = _TOOLS[launch.by], quote(launch.name)
         image = f"$({tool} inspect -f '{{{{.Image}}}}' {name})"
-        prepare = (
-            f"{tool} run --rm --volumes-from {name} --entrypoint sh {image} -c {quote(prepare)}"
+        mark = f"{tool} run --rm --volumes-from {name} --entrypoint sh {image} -c {quote(mark)}"
+    # A supervisor may keep restarting the removed member, so `start` might do nothing.
+    return f"{mark} && {revive(launch) if launch.by in _TOOLS else start(launch)}"
+
+
+def explain(silent: pb.MemberReport, members: Iterable[pb.MemberReport] = ()) -> str:
+    """Return what `remedy` does if that is not obvious, or what to do if there is no command. The
+    text is empty or starts with a space."""
+    command = remedy(silent, members)
+    if silent.silence == NEVER_STARTED:
+        if command:
+            return f" This command lets {silent.launch.member} rejoin in its place."
+        return (
+            " Start it with the settings that `kvorumctl member add` printed. If it was added by"
+            f" mistake, run `kvorumctl member remove {silent.id:x}`."
         )
-    if launch.by in _TOOLS:
-        # A supervisor may keep restarting the removed member.
-        prepare = f"{_TOOLS[launch.by]} stop {quote(launch.name)} && {prepare}"
-    return f"{prepare} && {start(launch)}"
+    if _is_rejected(silent):
+        return " Check its certificate, and the clocks of the machines."
+    lost = f"If its machine is permanently lost, run `{replace(silent)}`."
+    return "" if command else f" Start it in the same way as before. {lost}"
+
+
+def _is_rejected(silent: pb.MemberReport) -> bool:
+    return "certificate" in silent.silence or "TLS" in silent.silence
 
 
 def _kubectl(launch: pb.Launch, *words: str) -> str:
@@ -108,11 +117,24 @@ def replace(member: pb.MemberReport) -> str:
     return f"kvorumctl member replace {quote(member.name)}"
 
 
-def grow(members: Sequence[pb.MemberReport]) -> str:
-    """Return the command that prints how to add a member. There is none if a learner is already
-    joining, or if the operator has to choose the new member's name and URL."""
-    is_joining = any(one.learner for one in members)
-    return "kvorumctl member token" if inviter(members) and not is_joining else ""
+def grow(members: Sequence[pb.MemberReport]) -> tuple[str, str]:
+    """Return the next command to get one more voter. If there is none, return what to do instead,
+    in the same form as `explain`."""
+    for one in members:
+        if one.learner:
+            # While it is down or copying data, other findings are about it.
+            is_ready = not one.silence and one.behind < MANY_ENTRIES
+            return f"kvorumctl member promote {one.id:x}" if is_ready else "", ""
+    if inviter(members):
+        return "kvorumctl member token", ""
+    return "", " Add one with `kvorumctl member add NAME --learner --peer-urls URL`."
+
+
+def renew(member: pb.MemberReport) -> str:
+    """Return the command that renews a member's own certificate. A member that ``kvorum up``
+    created does that whenever it starts."""
+    launch = member.launch
+    return revive(launch) if launch.has_tokens and launch.by in _TOOLS else ""
 
 
 def inviter(members: Iterable[pb.MemberReport]) -> str:

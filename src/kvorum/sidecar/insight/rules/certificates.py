@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from kvorum.common.pb import insightpb as pb
+from kvorum.sidecar.insight.rules import advice
 from kvorum.sidecar.insight.rules.scene import Scene
 from kvorum.sidecar.insight.rules.words import age, listed
 
@@ -46,11 +47,15 @@ def ends_soon(scene: Scene) -> Iterator[pb.Finding]:
         if left >= SOON:
             continue
         name = f"A certificate on {ending.member}"
+        member = next(one for one in scene.answering if one.name == ending.member)
+        command = "" if any(use.endswith("CA") for use in ending.uses) else advice.renew(member)
+        step = "A restart renews it." if command else "Replace the file. No restart is needed."
         yield pb.Finding(
             severity=pb.WARNING if left > 0 else pb.FAILING,
             fault=f"{name} expires in {age(left)}." if left > 0 else f"{name} has expired.",
             figures=f"It is the {listed(ending.uses)} certificate"
-            f"{f': {ending.file}' if ending.file else ''}. Replace the file. No restart is needed.",
+            f"{f': {ending.file}' if ending.file else ''}. {step}",
+            command=command,
             link=f"#/members/{ending.member}",
             on=ending.member,
             member=ending.member,

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules.advice import grow, inviter, machine, remedy
+from kvorum.sidecar.insight.rules.advice import explain, grow, inviter, machine, remedy
 from kvorum.sidecar.insight.rules.scene import Scene
 from kvorum.sidecar.insight.rules.words import listed, members, number, sentence
 
@@ -74,7 +74,7 @@ def silent(scene: Scene) -> Iterator[pb.Finding]:
         yield pb.Finding(
             severity=pb.WARNING,
             fault=f"{member.name} is not responding.",
-            figures=f"{sentence(member.silence)}{stops}",
+            figures=f"{sentence(member.silence)}{stops}{explain(member, scene.members)}",
             since=member.last_heard or None,
             command=remedy(member, scene.members),
             on=machine(member),
@@ -89,13 +89,14 @@ def even(scene: Scene) -> Iterator[pb.Finding]:
     count = len(scene.voters)
     if count and count % 2 == 0:
         survived = (count - 1) // 2
+        command, step = grow(scene.members)
         yield pb.Finding(
             # Two voting members are worse than one: if either of them fails, writes stop.
             severity=pb.LATER if survived else pb.WARNING,
             fault=f"The cluster has {number(count)} voting members.",
             figures=f"It survives {failures(survived)}. With {number(count + 1)}, it would survive"
-            f" {number(survived + 1)}.",
-            command=grow(scene.members),
+            f" {number(survived + 1)}.{step}",
+            command=command,
             on=inviter(scene.members),
         )
 
