@@ -84,7 +84,7 @@ def test_an_even_number_of_voters() -> None:
     [four] = found("even", ONE, TWO, THREE, member("n4"))
     assert said(four) == (
         "The cluster has four voting members. It survives one failure. With five, it would survive"
-        " two."
+        " two. Add one with `kvorumctl member add NAME --learner --peer-urls URL`."
     )
     assert four.severity == pb.LATER
 
