@@ -193,6 +193,9 @@ async def test_a_damaged_backup_is_named_and_another_one_follows(tmp_path: Path)
         # If both had the same time, nobody could say which one is newer.
         times = {path.name.split("-")[1] for path in kept.objects(BackupKind.FULL)}
         assert len(times) == len(kept.objects(BackupKind.FULL)) == 2
+        [listed] = (await insight.backups.contents()).timelines
+        new, old = listed.fulls
+        assert (listed.begun, new.damaged, old.damaged, old.tested) == (new.time, False, True, 0)
     await check(kept, writer, writer.last)
 
 

@@ -556,6 +556,7 @@ interface BackupTimeline {
   changes?: string;
   changes_size?: string;
   unsigned?: boolean;
+  broken?: boolean;
 }
 
 interface BackupsRequest {
@@ -569,6 +570,7 @@ interface BackupsResponse {
   reports?: (BackupReport)[];
   timelines?: (BackupTimeline)[];
   silent?: (Silence)[];
+  unlisted?: string;
 }
 
 interface Certificate {
@@ -647,6 +649,7 @@ interface FullBackup {
   size?: string;
   tested?: string;
   changes_size?: string;
+  damaged?: boolean;
 }
 
 interface HeldLease {
@@ -683,6 +686,17 @@ interface KeyVersion {
   deleted?: boolean;
   value_size?: string;
   writer?: Writer;
+}
+
+interface Launch {
+  by?: "NOT_KNOWN" | "TERMINAL" | "SYSTEMD" | "SYSTEMD_USER" | "DOCKER" | "PODMAN" | "KUBERNETES";
+  name?: string;
+  namespace?: string;
+  command?: string;
+  pid?: number;
+  data_dir?: string;
+  has_tokens?: boolean;
+  member?: string;
 }
 
 interface Line {
@@ -738,6 +752,10 @@ interface MemberReport {
   learner?: boolean;
   backup?: BackupReport;
   repaired?: number;
+  launch?: Launch;
+  peer_urls?: (string)[];
+  compacted?: string;
+  corrupt?: (string)[];
 }
 
 interface MembersRequest {

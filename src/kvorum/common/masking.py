@@ -27,8 +27,14 @@ _FOR_ROOT: Final = frozenset(("backup-to",))
 
 Everybody can read /debug/vars.
 """
-_SECRET_TEXT: Final = re.compile(r"(?<=://)[^/?#\s]+(?=@)|\bkv1\.[^\s\"',]+")
-"""Usernames and passwords in URLs, and join tokens, in any text."""
+_SECRET_TEXT: Final = re.compile(
+    # The secret keys of object stores can contain slashes.
+    r"(?:(?<=s3://)|(?<=gs://)|(?<=az://))[^/:\s]+:\S+(?=@)"
+    r"|(?<=://)[^/?#\s]+(?=@)"
+    r"|(?:(?<=[?&]sig=)|(?<=-Signature=))[^&\s\"]+"
+    r"|\bkv1\.[^\s\"',]+"
+)
+"""Usernames, passwords and signatures in URLs, and join tokens, in any text."""
 
 
 def is_secret(name: str) -> bool:

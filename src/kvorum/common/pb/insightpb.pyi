@@ -2088,6 +2088,9 @@ class BackupsResponse(_message.Message):
     REPORTS_FIELD_NUMBER: _builtins.int
     TIMELINES_FIELD_NUMBER: _builtins.int
     SILENT_FIELD_NUMBER: _builtins.int
+    UNLISTED_FIELD_NUMBER: _builtins.int
+    unlisted: _builtins.str
+    """why the archive could not be listed"""
     @_builtins.property
     def header(self) -> _etcdserverpb_pb2.ResponseHeader: ...
     @_builtins.property
@@ -2107,10 +2110,11 @@ class BackupsResponse(_message.Message):
         reports: _abc.Iterable[Global___BackupReport] | None = ...,
         timelines: _abc.Iterable[Global___BackupTimeline] | None = ...,
         silent: _abc.Iterable[Global___Silence] | None = ...,
+        unlisted: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "reports", b"reports", "silent", b"silent", "timelines", b"timelines"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "reports", b"reports", "silent", b"silent", "timelines", b"timelines", "unlisted", b"unlisted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2130,9 +2134,10 @@ class BackupTimeline(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     CHANGES_SIZE_FIELD_NUMBER: _builtins.int
     UNSIGNED_FIELD_NUMBER: _builtins.int
+    BROKEN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     begun: _builtins.int
-    """any time from here on can be restored"""
+    """any time from here to `ended` can be restored; 0 if none can"""
     ended: _builtins.int
     last: _builtins.int
     """revision"""
@@ -2141,6 +2146,8 @@ class BackupTimeline(_message.Message):
     changes_size: _builtins.int
     unsigned: _builtins.bool
     """it is unknown who wrote them"""
+    broken: _builtins.bool
+    """there are changes after `ended`, but some are damaged or missing"""
     @_builtins.property
     def fulls(self) -> _containers.RepeatedCompositeFieldContainer[Global___FullBackup]:
         """the newest first"""
@@ -2156,10 +2163,11 @@ class BackupTimeline(_message.Message):
         changes: _builtins.int = ...,
         changes_size: _builtins.int = ...,
         unsigned: _builtins.bool = ...,
+        broken: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["begun", b"begun", "changes", b"changes", "changes_size", b"changes_size", "ended", b"ended", "fulls", b"fulls", "last", b"last", "name", b"name", "unsigned", b"unsigned"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begun", b"begun", "broken", b"broken", "changes", b"changes", "changes_size", b"changes_size", "ended", b"ended", "fulls", b"fulls", "last", b"last", "name", b"name", "unsigned", b"unsigned"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2175,6 +2183,7 @@ class FullBackup(_message.Message):
     SIZE_FIELD_NUMBER: _builtins.int
     TESTED_FIELD_NUMBER: _builtins.int
     CHANGES_SIZE_FIELD_NUMBER: _builtins.int
+    DAMAGED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     time: _builtins.int
     revision: _builtins.int
@@ -2182,6 +2191,8 @@ class FullBackup(_message.Message):
     tested: _builtins.int
     changes_size: _builtins.int
     """bytes of the changes up to the next full backup"""
+    damaged: _builtins.bool
+    """it has failed a test"""
     def __init__(
         self,
         *,
@@ -2191,10 +2202,11 @@ class FullBackup(_message.Message):
         size: _builtins.int = ...,
         tested: _builtins.int | None = ...,
         changes_size: _builtins.int = ...,
+        damaged: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_tested", b"_tested", "tested", b"tested"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tested", b"_tested", "changes_size", b"changes_size", "name", b"name", "revision", b"revision", "size", b"size", "tested", b"tested", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tested", b"_tested", "changes_size", b"changes_size", "damaged", b"damaged", "name", b"name", "revision", b"revision", "size", b"size", "tested", b"tested", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__tested: _TypeAlias = _typing.Literal["tested"]  # noqa: Y015
     _WhichOneofArgType__tested: _TypeAlias = _typing.Literal["_tested", b"_tested"]  # noqa: Y015

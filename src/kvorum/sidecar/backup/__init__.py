@@ -10,6 +10,8 @@ it contains:
                                                     revision AFTER, up to LAST
 ``tests/REVISION-TIME-CHANCE-CRC.json``             a successful test: everything up to REVISION was
                                                     read back, and matched the cluster
+``damaged/REVISION-MARK-TIME-CHANCE-CRC.json``      the object with this REVISION and TIME, whose
+                                                    CRC is MARK, has failed a test
 ==================================================  ================================================
 
 The empty objects in ``CLUSTER/keys/`` are vouchers: members sign each other's public keys.

@@ -45,6 +45,12 @@ _PAUSES: Final = (0.5, 1.0, 2.0, 4.0, 0.0)
 # text.
 _MESSAGE: Final = re.compile(r"<Message>([^<\n]+)")
 _CAUSE: Final = re.compile(r'"(.+)",?$', re.MULTILINE)
+_CREDENTIAL: Final = re.compile(r"(AWS|AZURE|GOOGLE)_\w*(KEY|KEY_ID|SECRET|TOKEN)")
+"""The names of environment variables with credentials."""
+_SHORTEST_CREDENTIAL: Final = 8
+"""Shorter values could be ordinary words of a message."""
+_IN_URL: Final = re.compile(r"[^/]*://[^/@]*:.*@")
+"""A URL with a password."""
 _RETRIES: Final[Any] = {"max_retries": 2, "retry_timeout": timedelta(seconds=20)}
 """The library's own retries, per request. They are few, because callers retry anyway and should
 learn of failures soon."""
@@ -350,6 +356,12 @@ def _open(url: str, folder: Path | None) -> ObjectStore:
         raise BackupError(
             f'"{url}" is not a valid archive URL. For a directory, use file:///backups'
         )
+    if _IN_URL.match(url):
+        # The library would ignore the password, or repeat a part of it in an error.
+        raise BackupError(
+            f"{url}: an archive's URL must not contain credentials. Set them as environment"
+            " variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+        )
     try:
         return from_url(url, retry_config=_RETRIES)
     except Exception as error:
@@ -358,8 +370,11 @@ def _open(url: str, folder: Path | None) -> ObjectStore:
 
 def _reason(error: Exception) -> str:
     """Return the message of the store or the network, without the request, settings and source
-    location that the library adds."""
+    location that the library adds, and without credentials, which some stores repeat."""
     text = str(error)
+    for name, value in os.environ.items():
+        if _CREDENTIAL.fullmatch(name) and len(value) >= _SHORTEST_CREDENTIAL:
+            text = text.replace(value, "(hidden)")
     if message := _MESSAGE.search(text):
         return message[1]
     first, _, source = text.partition("\n")

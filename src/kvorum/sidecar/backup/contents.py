@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from itertools import accumulate
-from math import inf
 from typing import Final
 
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.backup.listing import Listing
-from kvorum.sidecar.backup.timelines import Timeline, present, timelines
+from kvorum.sidecar.backup.timelines import Timeline, following, present, timelines
 
 MAX_UNSIGNED: Final = 1000
 """Maximum number of unsigned timelines and full backups to show. Anyone with write access can add
@@ -37,36 +36,51 @@ def contents_of(listing: Listing, now: float) -> list[pb.BackupTimeline]:
 def _described(timeline: Timeline) -> pb.BackupTimeline:
     lasts = [one.last for one in timeline.changes]
     sizes = [0, *accumulate(one.size for one in timeline.changes)]
+    damaged = timeline.damaged
     found = pb.BackupTimeline(
         name=timeline.name,
-        begun=_unbroken_since(timeline) * 1000,
         ended=timeline.ended * 1000,
         last=timeline.last,
         changes=len(timeline.changes),
         changes_size=sizes[-1],
     )
-    later, end = inf, len(lasts)
+    usable = timeline.without(damaged)
+    if usable.fulls:
+        begun, ended, found.last = _restorable(usable)
+        found.begun, found.ended = begun * 1000, ended * 1000
+        found.broken = found.last < timeline.last
+    tests, end = list(timeline.tests), len(lasts)
     for full in reversed(timeline.fulls):
         described = found.fulls.add(
-            name=full.name, time=full.time * 1000, revision=full.last, size=full.size
+            name=full.name,
+            time=full.time * 1000,
+            revision=full.last,
+            size=full.size,
+            damaged=full in damaged,
         )
         begin = bisect_left(lasts, full.last)
         described.changes_size = sizes[end] - sizes[begin]
-        # A test covers the newest full backup before it, and the changes after that backup.
-        tests = [one.time for one in timeline.tests if full.last <= one.last < later]
-        if tests:
-            described.tested = tests[-1] * 1000
-        later, end = full.last, begin
+        # A test covers the newest full backup before it, and the changes after that backup. Full
+        # backups are dated one second ahead.
+        own = {one for one in tests if one.last >= full.last and one.time + 1 >= full.time}
+        if own and not described.damaged:
+            described.tested = max(one.time for one in own) * 1000
+        tests, end = [one for one in tests if one not in own], begin
     return found
 
 
-def _unbroken_since(timeline: Timeline) -> int:
-    """Return the time of the first full backup after which no changes are missing. Of older
-    periods, only full backups may have been kept."""
-    reached = timeline.last
+def _restorable(timeline: Timeline) -> tuple[int, int, int]:
+    """Return the start, the end and the last revision of the newest period in which any moment can
+    be restored. It starts with a full backup, and no changes are missing from it. Of older periods,
+    only full backups may have been kept."""
+    newest = timeline.fulls[-1]
+    later = list(following(newest, timeline.changes, timeline.last))
+    last = max(one.last for one in (newest, *later))
+    reached = last
     for one in reversed(timeline.changes):
         if one.last < reached:
             break
-        reached = min(reached, one.after)
-    fulls = [one.time for one in timeline.fulls if one.last >= reached]
-    return min(fulls, default=timeline.ended)
+        if one.last <= last:
+            reached = min(reached, one.after)
+    begun = min((one.time for one in timeline.fulls if one.last >= reached), default=newest.time)
+    return begun, max(one.time for one in (newest, *later)), last

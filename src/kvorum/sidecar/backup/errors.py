@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from kvorum.common.masking import without_secrets
 from kvorum.sidecar.backup.names import Backup
 
@@ -20,6 +22,14 @@ class ArchiveError(BackupError):
 
 class NotCovered(BackupError):
     """Raised when no backup contains the requested revision or time."""
+
+
+class FailedTest(BackupError):
+    """Raised when a test finds that these objects cannot be used for a restore."""
+
+    def __init__(self, text: str, backups: Sequence[Backup]) -> None:
+        super().__init__(text)
+        self.backups = backups
 
 
 class DamagedBackup(BackupError):

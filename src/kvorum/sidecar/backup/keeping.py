@@ -53,14 +53,19 @@ def superfluous(found: Sequence[Timeline], rules: KeepRules, now: float) -> list
     ignored: they are not deleted, and do not count."""
     found = present(found, now)
     border = now - rules.whole
-    kept = set(_first_of_each(found, rules))
-    for timeline in found:
+    # A damaged backup must not displace an intact one, so the rules also apply without them.
+    intact = [timeline.without(timeline.damaged) for timeline in found]
+    kept = {*_first_of_each(found, rules), *_first_of_each(intact, rules)}
+    for timeline, usable in zip(found, intact, strict=True):
         # If backups stopped long ago, the last ones are more valuable than ever.
         if timeline.ended > border or timeline is found[-1]:
-            kept.update(_whole(timeline, border))
+            kept.update(_whole(timeline, border), _whole(usable, border))
     oldest = min((one.time for one in kept), default=border)
     gone = [one for timeline in found for one in timeline.all if one not in kept]
     gone += [one for timeline in found for one in timeline.tests if one.time < oldest]
+    # A note has the time of its object. It is deleted after that object, because sorting is stable.
+    times = {one.time for one in gone} - {one.time for one in kept}
+    gone += [one for timeline in found for one in timeline.notes if one.time in times]
     return sorted(gone, key=lambda one: one.time)
 
 

@@ -44,11 +44,13 @@ class Listing:
 
     @property
     def trusted(self) -> list[Backup]:
-        """The signed backups. If some are encrypted, this includes unsigned test results, because
+        """The signed backups, and all notes about damage, which can only make Kvorum promise less
+        and keep more. If some backups are encrypted, this includes unsigned test results, because
         the person with the decryption key may not have a signing key."""
-        if not any(one.name.endswith(ENCRYPTED) for one in self.signed):
-            return self.signed
-        return self.signed + [one for one in self.unsigned if one.kind is BackupKind.TEST]
+        kinds = {BackupKind.DAMAGE}
+        if any(one.name.endswith(ENCRYPTED) for one in self.signed):
+            kinds.add(BackupKind.TEST)
+        return self.signed + [one for one in self.unsigned if one.kind in kinds]
 
     def add(self, page: Iterable[Stored], genuine: Collection[int], limit: int) -> None:
         """Sort objects into signed and unsigned. Names whose hash is in ``genuine`` are not

@@ -75,7 +75,8 @@ class BackupLoader:
                 if damaged:
                     more = f" and {len(damaged) - 1} more" if len(damaged) > 1 else ""
                     what = f"{damaged[0].label}{more}"
-                    raise NotCovered(f"{error}. Damaged or missing: {what}") from None
+                    why = error if timeline.fulls else "no full backup is intact"
+                    raise NotCovered(f"{why}. Damaged or missing: {what}") from None
                 raise
             found = await self._load_all(chain)
             if not found:

@@ -23,7 +23,7 @@ _TIME: Final = r"(?:19|2\d)\d{6}T\d{6}Z"
 _CHANCE: Final = r"[0-9a-f]{8}"
 _NAME: Final = re.compile(
     rf"([0-9a-f]{{16}})/({_TIME}-{_CHANCE})/"
-    rf"(?:(full|tests)/|changes/(\d{{20}})-)(\d{{20}})-(?:([0-9a-f]{{8}})-)?({_TIME})-{_CHANCE}"
+    rf"(?:(full|tests|damaged)/|changes/(\d{{20}})-)(\d{{20}})-(?:([0-9a-f]{{8}})-)?({_TIME})-{_CHANCE}"
     rf"-([0-9a-f]{{8}})(?:-([\w-]{{{DIGEST}}})-([0-9a-f]{{{SIGNER}}})-[\w-]{{{SIGNATURE}}})?"
     r"\.(?:db\.zst|pb\.zst|json)(?:\.age)?",
     re.ASCII,
@@ -36,6 +36,7 @@ class BackupKind(Enum):
     FULL = "full"
     CHANGES = "changes"
     TEST = "tests"
+    DAMAGE = "damaged"
 
 
 class Backup(NamedTuple):
@@ -45,6 +46,8 @@ class Backup(NamedTuple):
     after revision ``after``. ``mark`` is the checksum of their last revision, and ``crc`` that of
     the object as it is stored. Signed objects also have a ``digest``, and ``signer`` is the start
     of the public key. ``is_signed`` is set once the signature was verified with a trusted key.
+
+    A note about a damaged object has its ``last`` and ``time``, and its ``crc`` as ``mark``.
     """
 
     cluster: int
@@ -74,6 +77,8 @@ class Backup(NamedTuple):
             end += f"-{self.digest}"
         if self.kind is BackupKind.CHANGES:
             name = f"{place}/{self.after:020d}-{self.last:020d}-{self.mark:08x}-{end}.pb.zst"
+        elif self.kind is BackupKind.DAMAGE:
+            name = f"{place}/{self.last:020d}-{self.mark:08x}-{end}.json"
         else:
             suffix = "db.zst" if self.kind is BackupKind.FULL else "json"
             name = f"{place}/{self.last:020d}-{end}.{suffix}"

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvorum.common.config import ConfigError, ServerConfig
-from kvorum.common.errors import Code, EtcdError
 from kvorum.common.masking import without_secrets
 from kvorum.common.pb import insightpb as pb
 from kvorum.member.ipc.observed import Observed, Status
@@ -35,12 +34,6 @@ _WISHES: Final = {
     pb.BackupsRequest.FULL: BackupKind.FULL,
     pb.BackupsRequest.TEST: BackupKind.TEST,
 }
-
-
-class ArchiveSilent(
-    EtcdError, code=Code.UNAVAILABLE, message="kvorum: the backup archive is not responding"
-):
-    """Raised when the archive cannot be listed at the moment."""
 
 
 class BackupSetup(NamedTuple):
@@ -91,6 +84,7 @@ class MemberBackups:
         )
         self._asked, self._listed = -EVERY, -FRESH
         self._contents: Sequence[pb.BackupTimeline] = ()
+        self._listed_damage = ""
         self._is_our_turn = False
         self._known_keys = set[str]()
         self._told = pb.BackupReport()
@@ -205,13 +199,15 @@ class MemberBackups:
         if kind is not None:
             self._backups.want(kind)
 
-    async def contents(self) -> Sequence[pb.BackupTimeline]:
+    async def contents(self) -> pb.BackupsResponse:
         cluster, now = self._known.cluster, self._known.loop.time()
-        if now >= self._listed + FRESH:
+        # A list from before a test would offer what the test has found to be damaged.
+        damage = self._backups.state.damage
+        if now >= self._listed + FRESH or damage != self._listed_damage:
             try:
                 listing = await look(self._archive, cluster, limit=MAX_OLD)
-            except BackupError:
-                raise ArchiveSilent from None
+            except BackupError as error:
+                return pb.BackupsResponse(unlisted=str(error))
             self._contents = await asyncio.to_thread(contents_of, listing, self._unix_time())
-            self._listed = now
-        return self._contents
+            self._listed, self._listed_damage = now, damage
+        return pb.BackupsResponse(timelines=self._contents)

@@ -22,13 +22,13 @@ from kvorum.common.gotext import size_text
 from kvorum.common.log import get_logger
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.sidecar.backup.archive import Archive
-from kvorum.sidecar.backup.errors import ArchiveError, BackupError, NotCovered
+from kvorum.sidecar.backup.errors import ArchiveError, BackupError, FailedTest, NotCovered
 from kvorum.sidecar.backup.increment import Taken, write_increment
 from kvorum.sidecar.backup.keeping import KeepRules, superfluous
 from kvorum.sidecar.backup.listing import Listing, look, vouch
 from kvorum.sidecar.backup.moment import QUIET
 from kvorum.sidecar.backup.names import Backup, BackupKind, new_timeline, read_name
-from kvorum.sidecar.backup.reading import note_test, read_back
+from kvorum.sidecar.backup.reading import note_damage, note_test, read_back
 from kvorum.sidecar.backup.signing import SigningKey
 from kvorum.sidecar.backup.timelines import Timeline, timelines, twins
 
@@ -140,6 +140,10 @@ class BackupPlan(NamedTuple):
 async def always() -> bool:
     """Used when only one process takes backups."""
     return True
+
+
+def _last_test(found: list[Timeline]) -> float:
+    return max((one.time for line in found for one in line.tests), default=0)
 
 
 def _log(text: str, is_bad: bool) -> None:
@@ -341,7 +345,7 @@ class Backups:
         wrote it."""
         listing = await self._list()
         found = await self._found(listing)
-        self.state.tested = max((one.time for line in found for one in line.tests), default=0)
+        self.state.tested = _last_test(found)
         why = ""
         # Only changes have the mark that identifies a history.
         for timeline in reversed([line for line in found if line.changes]):
@@ -509,6 +513,9 @@ class Backups:
         # here.
         keep, listing = self._plan.keep, await self._list()
         found = await self._found(listing)
+        if not self._plan.tested:
+            # Encrypted backups are tested elsewhere, and only the archive shows when.
+            self.state.tested = _last_test(found)
         if keep is None:
             return
         # A full backup has just been stored. If this machine's clock is ahead of the store's, use
@@ -550,6 +557,8 @@ class Backups:
         except ArchiveError:
             raise
         except BackupError as error:
+            if isinstance(error, FailedTest):
+                await note_damage(self.archive, newest, error)
             self._note_damage(str(error))
             raise
         await note_test(self.archive, newest, expected, began)

@@ -40,6 +40,14 @@ class Timeline(NamedTuple):
     fulls: tuple[Backup, ...]
     changes: tuple[Backup, ...]
     tests: tuple[Backup, ...]
+    notes: tuple[Backup, ...] = ()
+    """Notes about objects that have failed a test."""
+
+    @property
+    def damaged(self) -> frozenset[Backup]:
+        """The objects that have failed a test."""
+        noted = {(one.last, one.time, one.mark) for one in self.notes}
+        return frozenset(one for one in self.all if (one.last, one.time, one.crc) in noted)
 
     @property
     def all(self) -> tuple[Backup, ...]:
@@ -131,11 +139,11 @@ def twins(found: Sequence[Timeline], since: float = 0.0) -> str:
 def _timeline(cluster: int, name: str, backups: list[Backup]) -> Timeline:
     # Changes without a new revision follow those that end at the same revision.
     backups.sort(key=lambda one: (one.last, one.after, one.time))
-    fulls, changes, tests = (
+    fulls, changes, tests, notes = (
         tuple(one for one in backups if one.kind is kind)
-        for kind in (BackupKind.FULL, BackupKind.CHANGES, BackupKind.TEST)
+        for kind in (BackupKind.FULL, BackupKind.CHANGES, BackupKind.TEST, BackupKind.DAMAGE)
     )
-    return Timeline(cluster, name, fulls, changes, tests)
+    return Timeline(cluster, name, fulls, changes, tests, notes)
 
 
 def chain_to(timeline: Timeline, wanted: int) -> Chain:
@@ -148,7 +156,7 @@ def chain_to(timeline: Timeline, wanted: int) -> Chain:
     reached = 0
     for full in reversed(timeline.fulls):
         if full.last <= wanted:
-            chain = Chain(full, tuple(_following(full, timeline.changes, wanted)))
+            chain = Chain(full, tuple(following(full, timeline.changes, wanted)))
             if chain.last >= wanted:
                 return chain
             reached = max(reached, chain.last)
@@ -167,7 +175,7 @@ def chain_to(timeline: Timeline, wanted: int) -> Chain:
     )
 
 
-def _following(full: Backup, changes: Sequence[Backup], wanted: int) -> Iterable[Backup]:
+def following(full: Backup, changes: Sequence[Backup], wanted: int) -> Iterable[Backup]:
     """Yield the changes after a full backup, up to the first gap.
 
     Two members may have written the same revisions, divided differently. All of these changes are

@@ -103,11 +103,13 @@ FIELDS: Final[Mapping[str, _Seen]] = {
     "insightpb.Right": _Seen(root="user reads reads_below writes writes_below roles last_seen"),
     # The token is for the user who has just sent the password.
     "insightpb.VisitResponse": _Seen("header token"),
-    "insightpb.BackupsResponse": _Seen("header reports silent", root="timelines"),
-    "insightpb.BackupTimeline": _Seen(
-        root="name begun ended last fulls changes changes_size unsigned"
+    "insightpb.BackupsResponse": _Seen(
+        "header reports silent", root="timelines", hinted="unlisted"
     ),
-    "insightpb.FullBackup": _Seen(root="name time revision size tested changes_size"),
+    "insightpb.BackupTimeline": _Seen(
+        root="name begun ended last fulls changes changes_size unsigned broken"
+    ),
+    "insightpb.FullBackup": _Seen(root="name time revision size tested changes_size damaged"),
 }
 
 

@@ -20,9 +20,8 @@ class BackupWork(Protocol):
     def want(self, wish: int) -> None:
         """Take or test a backup immediately, if this member currently takes the backups."""
 
-    async def contents(self) -> Sequence[pb.BackupTimeline]:
-        """Return the archive's contents, the newest first. Raises an `EtcdError` if the archive
-        does not respond."""
+    async def contents(self) -> pb.BackupsResponse:
+        """Return the archive's contents, the newest first, or why it cannot be listed."""
 
 
 class BackupsQuestion(Gathered):
@@ -39,13 +38,15 @@ class BackupsQuestion(Gathered):
         if request.wish:
             work.want(request.wish)
         # Listing an archive can take longer than other members wait for a response.
-        contents = await work.contents() if request.contents and not request.local else ()
-        return pb.BackupsResponse(
-            reports=[work.report(await self.known.status())], timelines=contents
-        )
+        lists = request.contents and not request.local
+        answer = await work.contents() if lists else pb.BackupsResponse()
+        answer.reports.append(work.report(await self.known.status()))
+        return answer
 
     def joined(self, request: Any, answers: Sequence[pb.BackupsResponse]) -> pb.BackupsResponse:
         reports = chain.from_iterable(answer.reports for answer in answers)
         return pb.BackupsResponse(
-            reports=sorted(reports, key=lambda one: one.name), timelines=answers[0].timelines
+            reports=sorted(reports, key=lambda one: one.name),
+            timelines=answers[0].timelines,
+            unlisted=answers[0].unlisted,
         )

@@ -25,8 +25,8 @@ _LOOK: Final = 1.0
 _PATIENCE: Final = 30
 """Maximum number of checks until a member takes backups."""
 _NOBODY: Final = (
-    "backups are not enabled: start all members with --backup-to, or see"
-    " `kvorumctl backup run --help`"
+    "backups are not enabled: start all members with --backup-to, which `kvorum up` also accepts,"
+    " or see `kvorumctl backup run --help`"
 )
 
 
@@ -54,7 +54,10 @@ def show_all(call: Invocation) -> int:
     if name == "json":
         write_json(named(answer))
     else:
-        write("".join(f"{shown(line)}\n" for line in lines(answer)) or "There are no backups yet\n")
+        text = "".join(f"{shown(line)}\n" for line in lines(answer))
+        write(text if text or answer.unlisted else "There are no backups yet\n")
+    if answer.unlisted:
+        raise Failure(answer.unlisted)
     return 0
 
 
@@ -79,8 +82,8 @@ def lines(answer: pb.BackupsResponse) -> Iterator[str]:
             yield f"{report.name} signs backups with the key {report.signing_key}"
         for error in report.errors:
             yield f"{report.name}: {error}"
-    for damage in {report.damage for report in answer.reports if report.damage}:
-        yield f"the newest backup cannot be restored: {damage}"
+    for archive, damage in {(one.archive, one.damage) for one in answer.reports if one.damage}:
+        yield f"the newest backup in {archive} cannot be restored: {damage}"
     for timeline in answer.timelines:
         yield ""
         if timeline.unsigned:
@@ -88,16 +91,19 @@ def lines(answer: pb.BackupsResponse) -> Iterator[str]:
         if not timeline.fulls:
             yield f"up to {_moment(timeline.ended)} UTC: no full backup yet"
             continue
-        yield (
-            f"any moment from {_moment(timeline.begun)} to {_moment(timeline.ended)} UTC, revision"
-            f" {timeline.last}"
-        )
+        ended = f"{_moment(timeline.ended)} UTC"
+        if timeline.broken:
+            yield f"after {ended}: cannot be restored, because changes are damaged or missing"
+        if timeline.begun:
+            yield f"any moment from {_moment(timeline.begun)} to {ended}, revision {timeline.last}"
+        else:
+            yield f"up to {ended}: cannot be restored, because no full backup is intact"
         for full in timeline.fulls:
             tested = f", tested {_moment(full.tested)}" if full.HasField("tested") else ""
             then = f", then {size_text(full.changes_size)} of changes" if full.changes_size else ""
             yield (
                 f"  {_moment(full.time)}  revision {full.revision}: {size_text(full.size)}"
-                f"{then}{tested}"
+                f"{', DAMAGED' if full.damaged else then}{tested}"
             )
 
 
@@ -126,7 +132,8 @@ def _wish(
     while time_of(report) <= time_of(before):
         for error in report.errors:
             if error.startswith(what):
-                raise Failure(f"{error}. {report.name} will retry")
+                where = "" if report.archive in error else f"{report.archive}: "
+                raise Failure(f"{where}{error}. {report.name} will retry")
         time.sleep(_LOOK)
         report = _taking(connection)
     return report
@@ -172,7 +179,8 @@ def _test_here(call: Invocation) -> int:
     from kvorum.commands.tools.archives import open_archive
     from kvorum.commands.tools.ctl.streams import ClusterConnections, run
     from kvorum.sidecar.backup.client import ClientSource
-    from kvorum.sidecar.backup.reading import check, hash_of, note_test
+    from kvorum.sidecar.backup.errors import FailedTest
+    from kvorum.sidecar.backup.reading import check, hash_of, note_damage, note_test
 
     with open_archive(call.words[0], call) as archive:
 
@@ -181,7 +189,11 @@ def _test_here(call: Invocation) -> int:
             newest = await archive.newest(source.cluster)
             expected = await source.hash(newest.last)
             revision, compacted = expected.rev, expected.compact_rev
-            check(await hash_of(archive.loader, newest, revision, compacted), expected)
+            try:
+                check(await hash_of(archive.loader, newest, revision, compacted), newest, expected)
+            except FailedTest as error:
+                await note_damage(archive.archive, newest, error)
+                raise
             await note_test(archive.archive, newest, expected, time.time())
 
         run(call, work)

@@ -51,10 +51,11 @@ def bad(scene: Scene) -> Iterator[pb.Finding]:
     """Report that the newest backup cannot be read, or differs from the cluster's data."""
     for report in reports(scene)[:1]:
         if report.damage:
+            where = f" The archive is {report.archive}." if report.archive else ""
             yield pb.Finding(
                 severity=pb.FAILING,
                 fault="The newest backup cannot be restored.",
-                figures=sentence(report.damage),
+                figures=sentence(report.damage) + where,
                 command="kvorumctl backup now",
                 link=_LINK,
             )

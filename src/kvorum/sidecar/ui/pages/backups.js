@@ -20,11 +20,12 @@ const EVERY = 30;
  * @property {string | undefined} changes
  * @property {string | undefined} tested
  * @property {boolean | undefined} unsigned
+ * @property {boolean | undefined} damaged
  */
 
 export function Page() {
   const state = useAnswer("insight/backups", { contents: true }, EVERY);
-  const { reports = [], timelines = [] } = state.answer ?? {};
+  const { reports = [], timelines = [], unlisted } = state.answer ?? {};
   const taking = reports.find((report) => report.taking) ?? reports[0];
   const rows = state.answer && timelines.flatMap(rowsOf);
   if (state.answer && !taking) {
@@ -33,19 +34,21 @@ export function Page() {
       title="No member takes backups"
       why="If you start all members with --backup-to, one of them writes every change to an archive."
     >
-      <p><${Command} text="kvorum --backup-to s3://bucket/folder" /></p>
+      <p><${Command} text="kvorum up --backup-to s3://bucket/folder" /></p>
     <//>`;
   }
   const newest = number(taking?.newest);
-  const newestLine = timelines.find(({ fulls = [] }) => fulls.length);
+  const newestLine = timelines.find(({ begun }) => number(begun));
   const first = number(newestLine?.begun);
-  const note = newestLine && `you can restore any second since ${moment(first, clock.peek())}`;
+  const isCurrent = !newestLine?.broken && newestLine === timelines[0];
+  const until = isCurrent ? "" : ` until ${moment(number(newestLine?.ended), clock.peek())}`;
+  const note = newestLine && `you can restore any second ${isCurrent ? "since" : "from"} ${moment(first, clock.peek())}${until}`;
   const title = newest ? `Last backup ${age(Math.max(0, clock.value - newest) / 1000)} ago` : "Backups";
   return html`<h1 class="unseen">Backups</h1>
     <${Refused} state=${state}>
       <${Part} title=${title} note=${note}>
         ${newestLine && html`<${Restore} archive=${taking?.archive ?? ""} last=${number(newestLine.ended)} />`}
-        <${Backups} rows=${rows} />
+        ${unlisted ? html`<p><${Mark} is="WARNING" /> ${unlisted}</p>` : html`<${Backups} rows=${rows} />`}
       <//>
       ${taking?.damage && html`<p><${Mark} is="FAILING" /> The newest backup cannot be restored: ${taking.damage}</p>`}
       ${reports.flatMap(({ name, errors = [] }) => errors.map((error) => html`<p><${Mark} is="WARNING" /> ${name}: ${error}</p>`))}
@@ -54,10 +57,11 @@ export function Page() {
 
 /** @param {pb.BackupTimeline} timeline @returns {Row[]} */
 function rowsOf({ fulls = [], begun, ended, unsigned }) {
-  return fulls.map(({ name = "", time, size, changes_size, tested }, index) => {
+  return fulls.map(({ name = "", time, size, changes_size, tested, damaged }, index) => {
     const from = number(time);
-    const to = number(index ? fulls[index - 1]?.time : ended);
-    return { id: name, from, to: from < number(begun) ? undefined : to, size, changes: changes_size, tested, unsigned };
+    const next = fulls.slice(0, index).filter((full) => !full.damaged).pop();
+    const to = damaged || from < number(begun) ? undefined : number(next?.time ?? ended);
+    return { id: name, from, to, size, changes: changes_size, tested, unsigned, damaged };
   });
 }
 
@@ -70,7 +74,10 @@ function Backups({ rows }) {
       head: "Restorable until",
       width: 128,
       narrow: 116,
-      cell: ({ to }) => (to ? html`<${Time} at=${to} />` : html`<span class="quiet">not kept</span>`),
+      cell: ({ to, damaged }) => {
+        if (damaged) return html`<${Mark} is="FAILING" /> damaged`;
+        return to ? html`<${Time} at=${to} />` : html`<span class="quiet">not kept</span>`;
+      },
     },
     { head: "Size", width: 90, narrow: 80, isFigure: true, cell: (row) => size(number(row.size)) },
     { head: "Changes", width: 90, isWide: true, isFigure: true, cell: (row) => (row.to ? size(number(row.changes)) : undefined) },
@@ -78,7 +85,8 @@ function Backups({ rows }) {
       head: "Tested",
       width: 180,
       isWide: true,
-      cell: ({ tested, unsigned }) => {
+      cell: ({ tested, unsigned, damaged }) => {
+        if (damaged) return "failed";
         if (unsigned) return html`<${Mark} is="WARNING" /> not signed by a member`;
         if (tested) return html`<${Mark} is="SOUND" /> <${Time} at=${number(tested)} />, all keys verified`;
         return html`<span class="quiet">not yet</span>`;
