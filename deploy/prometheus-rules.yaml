@@ -102,3 +102,21 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has ended calls by a fault of its own"
           description: Its log has an error with a stack trace. Please report it.
+
+      # Every member with --backup-to has kvorum_backup_waiting_bytes, but only the one that takes the backups has
+      # their ages. So these two alerts also fire if no member takes backups, or if no test has ever succeeded.
+      - alert: KvorumBackupLate
+        expr: count by (job) (kvorum_backup_waiting_bytes) unless min by (job) (kvorum_backup_age_seconds{of="changes"}) < 300
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Recent changes in {{ $labels.job }} are not backed up"
+          description: Changes normally reach the archive within 10 seconds. Run `kvorumctl backup list` to see the error.
+
+      - alert: KvorumBackupUntested
+        expr: count by (job) (kvorum_backup_waiting_bytes) unless min by (job) (kvorum_backup_age_seconds{of="test"}) < 3 * 86400
+        for: 1h
+        labels: { severity: critical }
+        annotations:
+          summary: "No backup of {{ $labels.job }} has passed a test in the last three days"
+          description: The backups may not be restorable. Run `kvorumctl backup test` to find out why.

@@ -77,3 +77,35 @@ tests:
           - { labels: '{alertname="KvorumCertificateEnds", instance="ill"}', value: 1 }
           - { labels: '{alertname="KvorumFileDescriptorsShort", instance="ill"}', value: 1 }
           - { labels: '{alertname="KvorumFault", instance="ill"}', value: 1 }
+
+  - name: backups
+    interval: 1m
+    input_series:
+      # Another member takes over, and no member has the ages for a few minutes.
+      - { series: 'kvorum_backup_waiting_bytes{job="well", instance="n1"}', values: 0x130 }
+      - { series: 'kvorum_backup_waiting_bytes{job="well", instance="n2"}', values: 0x130 }
+      - { series: 'kvorum_backup_age_seconds{job="well", instance="n1", of="changes"}', values: 5x55 stale }
+      - { series: 'kvorum_backup_age_seconds{job="well", instance="n1", of="test"}', values: 80000x55 stale }
+      - { series: 'kvorum_backup_age_seconds{job="well", instance="n2", of="changes"}', values: _x62 5x70 }
+      - { series: 'kvorum_backup_age_seconds{job="well", instance="n2", of="test"}', values: _x62 80000x70 }
+      # Its last test is three days old after half an hour.
+      - { series: 'kvorum_backup_waiting_bytes{job="old"}', values: 0x130 }
+      - { series: 'kvorum_backup_age_seconds{job="old", of="changes"}', values: 5x130 }
+      - { series: 'kvorum_backup_age_seconds{job="old", of="test"}', values: 257400+60x130 }
+      - { series: 'kvorum_backup_waiting_bytes{job="never"}', values: 0x130 }
+      - { series: 'kvorum_backup_age_seconds{job="never", of="changes"}', values: 5x130 }
+      - { series: 'kvorum_backup_waiting_bytes{job="late"}', values: 0+100x130 }
+      - { series: 'kvorum_backup_age_seconds{job="late", of="changes"}', values: 0+60x130 }
+      - { series: 'kvorum_backup_age_seconds{job="late", of="test"}', values: 0+60x130 }
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 61m
+        exp_samples:
+          - { labels: '{alertname="KvorumBackupUntested", job="never"}', value: 1 }
+          - { labels: '{alertname="KvorumBackupLate", job="late"}', value: 1 }
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 95m
+        exp_samples:
+          - { labels: '{alertname="KvorumBackupUntested", job="never"}', value: 1 }
+          - { labels: '{alertname="KvorumBackupUntested", job="old"}', value: 1 }
+          - { labels: '{alertname="KvorumBackupLate", job="late"}', value: 1 }

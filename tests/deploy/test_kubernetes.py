@@ -58,6 +58,36 @@ def test_the_chart_s_settings_arrive() -> None:
     assert spec["volumeClaimTemplates"][0]["spec"]["storageClassName"] == "fast"
 
 
+@pytest.mark.parametrize(
+    ("setting", "secret"),
+    [("credentials.AWS_SECRET_ACCESS_KEY=12345", "db-backup"), ("existingSecret=mine", "mine")],
+)
+def test_credentials_for_backups_come_from_a_secret(setting: str, secret: str) -> None:
+    made = rendered("db", "--set", f"backup.to=s3://b/prod,backup.recipient=age1x,backup.{setting}")
+    for manifest in made.values():
+        validate(manifest, VERSIONS[-1], strict=True)
+    (container,) = made["StatefulSet", "db"]["spec"]["template"]["spec"]["containers"]
+    env = {each["name"]: each.get("value") for each in container["env"]}
+    assert (env["ETCD_BACKUP_TO"], env["ETCD_BACKUP_RECIPIENT"]) == ("s3://b/prod", "age1x")
+    assert container["envFrom"] == [{"secretRef": {"name": secret}}]
+    assert "12345" not in str(container)
+    created = [each["stringData"] for (kind, _), each in made.items() if kind == "Secret"]
+    assert created == ([] if secret == "mine" else [{"AWS_SECRET_ACCESS_KEY": "12345"}])
+
+
+@pytest.mark.parametrize(
+    ("settings", "error"),
+    [
+        ("backup.existingSecret=a", "without backup.to"),
+        ("backup.to=file:///data/backups", "must be a bucket"),
+        ("backup.to=s3://b,backup.existingSecret=a,backup.credentials.A=b", "not both"),
+    ],
+)
+def test_the_chart_refuses_backups_that_would_not_work(settings: str, error: str) -> None:
+    with pytest.raises(AssertionError, match=error):
+        rendered("db", "--set", settings)
+
+
 def test_the_parts_mean_the_same_pods_and_ports(manifests: list[dict[str, Any]]) -> None:
     (pods,) = (each["spec"] for each in manifests if each["kind"] == "StatefulSet")
     labels = pods["template"]["metadata"]["labels"]

@@ -14,7 +14,7 @@ import pytest
 import yaml
 from support.need import need
 
-from kvorum.common.telemetry import Telemetry
+from kvorum.common.telemetry import BackupMetrics, Telemetry
 from kvorum.member.api.http.metrics import process_registry
 
 DEPLOY: Final = Path(__file__).parents[2] / "deploy"
@@ -87,7 +87,9 @@ def test_a_member_serves_what_is_asked_for(asker: str, served: set[str]) -> None
 def served() -> set[str]:
     """The metrics of a member, by name, those too that have no values before something happens."""
     names = set()
-    for registry in (Telemetry(extensive=True).registry, process_registry()):
+    own = Telemetry(extensive=True).registry
+    BackupMetrics(own)
+    for registry in (own, process_registry()):
         for family in registry:
             names.add(f"{family.name}_bucket" if family.kind == "histogram" else family.name)
     return names

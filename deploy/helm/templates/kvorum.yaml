@@ -10,6 +10,10 @@ spec:
   template:
     metadata:
       labels: { app: {{ .Release.Name }} }
+      {{- with .Values.backup.credentials }}
+      annotations: # members read their credentials only when they start
+        checksum/backup: {{ toJson . | sha256sum | quote }}
+      {{- end }}
     spec:
       affinity:
         podAntiAffinity: # two members on a machine would be lost together
@@ -72,9 +76,19 @@ spec:
             - name: ETCD_INITIAL_CLUSTER
               value: "{{ range $n := until (int .Values.replicas) }}{{ if $n }},{{ end }}{{ $.Release.Name }}-{{ $n }}=http://{{ $.Release.Name }}-{{ $n }}.{{ $.Release.Name }}:2380{{ end }}"
             - { name: ETCD_AUTO_COMPACTION_RETENTION, value: {{ .Values.retention | quote }} }
+            {{- with .Values.backup.to }}
+            - { name: ETCD_BACKUP_TO, value: {{ quote . }} }
+            {{- end }}
+            {{- with .Values.backup.recipient }}
+            - { name: ETCD_BACKUP_RECIPIENT, value: {{ quote . }} }
+            {{- end }}
             {{- range $name, $value := .Values.settings }}
             - { name: {{ $name }}, value: {{ $value | quote }} }
             {{- end }}
+          {{- if or .Values.backup.existingSecret .Values.backup.credentials }}
+          envFrom:
+            - secretRef: { name: {{ .Values.backup.existingSecret | default (print .Release.Name "-backup") | quote }} }
+          {{- end }}
           ports:
             - { name: client, containerPort: 2379 }
             - { name: peer, containerPort: 2380 }
