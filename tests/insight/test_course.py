@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 from insight.scenes import NOW, found, member, silent
 
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.diagnose import REMEMBERED, Course
+from kvorum.sidecar.insight.rules.diagnosis import AFTER
 
 
 def late(behind: int = 3900) -> list[pb.Finding]:
@@ -56,3 +58,18 @@ def test_nobody_has_looked_for_long() -> None:
     course = Course()
     course.follow(late(), NOW)
     assert course.follow([], NOW + 3_600_000) == []
+
+
+@pytest.mark.parametrize("rule", [name for name, text in AFTER.items() if text])
+def test_no_resolved_finding_has_a_blank_for_a_name(rule: str) -> None:
+    course = Course()
+    course.follow([pb.Finding(rule=rule, fault="It is broken.")], 1000)
+    [ended] = course.follow([], 2000)
+    assert "{" not in AFTER[rule] or ended.fault != AFTER[rule].format(member="", address="")
+
+
+@pytest.mark.parametrize("names", [("", "n1"), ("n1", "")])
+def test_a_disk_is_not_fast_again_while_it_is_slow(names: tuple[str, str]) -> None:
+    course = Course()
+    course.follow([pb.Finding(rule="slow-disk", member=names[0])], 1000)
+    assert len(course.follow([pb.Finding(rule="slow-disk", member=names[1])], 2000)) == 1

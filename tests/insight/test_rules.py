@@ -328,3 +328,20 @@ def test_backups_that_are_late_or_no_good() -> None:
     assert not found("backup-late", member("n1", backup=pb.BackupReport(), started=NOW - 9000))
     [bad] = found("backup-bad", report(newest=NOW, damage="x is damaged: it is empty"))
     assert bad.severity == pb.FAILING
+
+
+def test_a_flood_of_bytes_beside_a_client_with_more_requests() -> None:
+    def traffic(size: float) -> pb.TrafficResponse:
+        web = pb.Load(user="web", address="10.0.0.1", calls=900, bytes=1e6)
+        hog = pb.Load(user="hog", address="10.0.0.9", calls=100, bytes=size)
+        return pb.TrafficResponse(senders=[web, hog], all=pb.Load(calls=1000, bytes=1e6 + size))
+
+    assert [one.user for one in found("flood", traffic=traffic(99e6), usual=traffic(1e5))] == [
+        "hog"
+    ]
+    assert not found("flood", traffic=traffic(99e6), usual=traffic(90e6))
+
+
+def test_growth_is_not_blamed_on_the_empty_prefix() -> None:
+    space = pb.SpaceResponse(growth=GIB, full_in=30 * 86400, prefixes=[pb.PrefixSize(growth=GIB)])
+    assert plain(look(space=space).next[0].figures) == "It grows by 1 GiB per day."

@@ -23,6 +23,8 @@ REMEMBERED: Final = 60_000
 """Milliseconds for which resolved findings are shown."""
 MINUTE: Final = 60
 HOUR: Final = 3600
+_AFTER_ALL: Final = {"slow-disk": "The disks are fast again."}
+"""The texts for resolved findings that were about all members, and so name none."""
 
 
 class DiagnoseQuestion(Question):
@@ -139,10 +141,14 @@ class Course:
         # A flood that continues under another prefix is a different finding. Do not show the
         # previous one as resolved.
         again = {(finding.rule, finding.member) for finding in found}
+        # Nor is a problem resolved if it has spread from one member to all, or remains on one.
+        rules = {rule for rule, _ in again}
         self._ended = [
             one
             for one in self._ended
-            if now - one.ended < REMEMBERED and (one.rule, one.member) not in again
+            if now - one.ended < REMEMBERED
+            and again.isdisjoint({(one.rule, one.member), (one.rule, "")})
+            and (one.member or one.rule not in rules)
         ]
         self._known, self._looked = present, now
         return [*found, *self._ended]
@@ -155,7 +161,12 @@ def _identity(finding: pb.Finding) -> tuple[object, ...]:
 
 
 def _ended(finding: pb.Finding, now: int) -> pb.Finding:
-    text = AFTER[finding.rule].format(member=finding.member, address=finding.address)
+    names = {"member": finding.member, "address": finding.address or finding.user}
+    text = AFTER[finding.rule]
+    if any(f"{{{field}}}" in text and not name for field, name in names.items()):
+        text = _AFTER_ALL.get(finding.rule, f"Resolved: {finding.fault}")
+    else:
+        text = text.format_map(names)
     return pb.Finding(
         rule=finding.rule,
         severity=pb.SOUND,

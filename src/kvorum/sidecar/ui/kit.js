@@ -6,12 +6,17 @@ import { h } from "preact";
 import { useLayoutEffect, useRef } from "preact/hooks";
 
 import { clock } from "./asking.js";
-import { exactly, moment } from "./words.js";
+import { exactly, moment, text } from "./words.js";
 
 export const html = htm.bind(h);
 
 /** @typedef {import("preact").ComponentChildren} Children */
 /** @typedef {NonNullable<pb.Finding["severity"]>} Severity */
+
+/** A prefix of keys, given in base64. The empty prefix has a name, because a blank looks like an error. @param {{ of?: string }} props */
+export function Prefix({ of }) {
+  return of ? html`<span class="key">${text(of)}</span>` : html`<span class="quiet">all keys</span>`;
+}
 
 // ---- Marks ----
 

@@ -137,7 +137,10 @@ def growth(scene: Scene) -> tuple[str, bytes]:
     if space is None or space.growth <= 0:
         return "", b""
     text = f"It grows by {size(space.growth)} per day"
-    most = max(space.prefixes, key=lambda one: one.growth, default=None)
+    # The empty prefix stands for all keys, so it explains nothing.
+    most = max(
+        (one for one in space.prefixes if one.prefix), key=lambda one: one.growth, default=None
+    )
     if most is None or most.growth < MOST * space.growth:
         return f"{text}.", b""
     name = most.prefix.decode("utf-8", "replace")

@@ -19,25 +19,28 @@ MANY_BYTES: Final = 20e6
 
 
 def flood(scene: Scene) -> Iterator[pb.Finding]:
-    """Report a client that causes most of the traffic, if it sends far more than before, or a
-    member is overloaded."""
-    if scene.traffic is None or not scene.traffic.senders:
+    """Report clients that cause most of the requests or most of the bytes, if they send far more
+    than before, or a member is overloaded."""
+    if scene.traffic is None:
         return
     everything = scene.traffic.all
-    sender = max(scene.traffic.senders, key=lambda one: (one.calls, one.bytes))
-    calls = sender.calls >= max(MANY_CALLS, MOST * everything.calls)
-    loud = sender.bytes >= max(MANY_BYTES, MOST * everything.bytes)
-    if not (calls or loud) or not (_grown(scene, sender) or _suffers(scene)):
-        return
+    for sender in scene.traffic.senders:
+        calls = sender.calls >= max(MANY_CALLS, MOST * everything.calls)
+        loud = sender.bytes >= max(MANY_BYTES, MOST * everything.bytes)
+        if (calls or loud) and (_grown(scene, sender) or _suffers(scene)):
+            yield _flooding(sender, everything)
+
+
+def _flooding(sender: pb.Load, everything: pb.Load) -> pb.Finding:
     share = sender.bytes / everything.bytes if everything.bytes else 0.0
     prefix = sender.prefix.decode("utf-8", "replace")
     where = f" under {prefix}" if prefix else ""
     advice = " Consider a watch." if sender.method == "Range" else ""
-    name = f"User {sender.user}" if sender.user else sender.address
-    yield pb.Finding(
+    name = f"User {sender.user}" if sender.user else sender.address or "A client"
+    return pb.Finding(
         severity=pb.WARNING,
         fault=f"{name} is flooding the cluster.",
-        figures=f"{sender.address} sends {sender.calls:,.0f} requests/s{where}"
+        figures=f"{sender.address or 'It'} sends {sender.calls:,.0f} requests/s{where}"
         f" ({traffic(sender.bytes)}/s, {percent(share)} of traffic).{advice}",
         link=f"#/traffic?user={sender.user}" if sender.user else "#/traffic",
         user=sender.user,
@@ -52,7 +55,9 @@ def _grown(scene: Scene, sender: pb.Load) -> bool:
         return False
     key = (sender.user, sender.address)
     before = [one for one in scene.usual.senders if (one.user, one.address) == key]
-    return not before or sender.calls >= ODD * before[0].calls
+    if not before:
+        return True
+    return sender.calls >= ODD * before[0].calls or sender.bytes >= ODD * before[0].bytes > 0
 
 
 def _suffers(scene: Scene) -> bool:

@@ -6,7 +6,7 @@ import { clock, silence, useAnswer } from "../asking.js";
 import { Chart } from "../chart.js";
 import { Events } from "../events.js";
 import { loadMark, useDiagnosis, useFindings } from "../findings.js";
-import { Command, Mark, Marked, Meter, Part, Time, html } from "../kit.js";
+import { Command, Mark, Marked, Meter, Part, Prefix, Time, html } from "../kit.js";
 import { isSilent, memberAddress, memberColumns, whySilent } from "../members.js";
 import { Refused } from "../refused.js";
 import { address, changed, route } from "../route.js";
@@ -234,7 +234,7 @@ function Senders() {
   const columns = [
     { head: "User", width: 70, narrow: 61, cell: ({ user }) => user || undefined, mark: (load) => loadMark(findings, load) },
     { head: "From", width: 84, narrow: 80, cell: ({ address: from }) => from },
-    { head: "Prefix", width: 100, narrow: 94, cell: ({ prefix }) => html`<span class="key">${text(prefix)}</span>` },
+    { head: "Prefix", width: 100, narrow: 94, cell: ({ prefix }) => html`<${Prefix} of=${prefix} />` },
     { head: "Requests/s", width: 74, narrow: 72, isFigure: true, cell: ({ calls = 0 }) => rate(calls) },
     {
       head: "Bytes",
@@ -267,7 +267,7 @@ function Growing() {
   const whole = ({ live, history }) => number(live) + number(history);
   /** @type {import("../table.js").Column<pb.PrefixSize>[]} */
   const columns = [
-    { head: "Prefix", width: 192, cell: ({ prefix }) => html`<span class="key">${text(prefix)}</span>` },
+    { head: "Prefix", width: 192, cell: ({ prefix }) => html`<${Prefix} of=${prefix} />` },
     { head: "Size", width: 80, isFigure: true, cell: (row) => size(whole(row)) },
     { head: "History", width: 77, isFigure: true, cell: (row) => share(number(row.history), whole(row)) },
     { head: "Per day", width: 89, isFigure: true, cell: ({ growth: more }) => (more === undefined ? undefined : growth(more)) },

@@ -2,7 +2,7 @@
 
 import { useAnswer } from "../asking.js";
 import { useDiagnosis } from "../findings.js";
-import { Bars, Choices, Command, Part, html } from "../kit.js";
+import { Bars, Choices, Command, Part, Prefix, html } from "../kit.js";
 import { Refused } from "../refused.js";
 import { address, changed, route } from "../route.js";
 import { Table } from "../table.js";
@@ -72,7 +72,7 @@ function Prefixes({ answer, bySize }) {
   const whole = ({ live, history }) => number(live) + number(history);
   /** @type {import("../table.js").Column<pb.PrefixSize>[]} */
   const columns = [
-    { head: "Prefix", width: 420, narrow: 150, cell: ({ prefix }) => html`<span class="key">${text(prefix)}</span>` },
+    { head: "Prefix", width: 420, narrow: 150, cell: ({ prefix }) => html`<${Prefix} of=${prefix} />` },
     { head: "Keys", width: 110, isFigure: true, isWide: true, cell: ({ keys }) => count(number(keys)) },
     { head: "Size", width: 110, narrow: 70, isFigure: true, cell: (row) => size(whole(row)) },
     { head: "History", width: 110, narrow: 58, isFigure: true, cell: (row) => share(number(row.history), whole(row)) },

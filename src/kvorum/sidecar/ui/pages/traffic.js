@@ -120,7 +120,7 @@ function Loads({ of: { kind, head, list }, answer }) {
     {
       head,
       width: 119,
-      cell: (load) => html`<span class=${kind === "prefix" ? "key" : ""}>${nameOf(load, kind) || "(none)"}</span>`,
+      cell: (load) => html`<span class=${kind === "prefix" ? "key" : ""}>${nameOf(load, kind) || (kind === "prefix" ? "all keys" : "(none)")}</span>`,
       mark: (load) => loadMark(findings, load),
     },
     { head: "Requests/s", width: 74, isFigure: true, cell: ({ calls = 0 }) => rate(calls) },
