@@ -261,3 +261,28 @@ async def test_transactions_count_once(tmp_path: Path) -> None:
         revisions = [answer.header.revision, answer.header.revision + 1]
         found = (await ask(client, "Writers", revisions=revisions)).writers
         assert [w.address for w in found] == ["127.0.0.1"] * 2
+
+
+@story
+async def test_join_tokens_do_not_clutter_users_leases_and_events(tmp_path: Path) -> None:
+    token, misused = "kvorum-join-01", "kvorum-join-02"
+    async with checking_users(tmp_path) as site:
+        before = (await ask(site.root, "Rights")).users
+        await site.add_user(token, (BOTH, b"kvorum/join/a", b""))
+        await site.add_user(misused, (BOTH, b"kvorum/join/b", b"\0"))
+        for lease, key in ((1, b"kvorum/join/a"), (2, b"kvorum/join/b"), (2, b"/app")):
+            if key != b"/app":
+                await site.root.call(LEASE_GRANT, ID=lease, TTL=100)
+            await site.root.put(key, lease=lease)
+        await (await site.client(token)).call(LEASE_GRANT, ID=3, TTL=100)
+        for ending in (False, True):
+            assert [one.id for one in (await ask(site.root, "Held", ending=ending)).leases] == [2]
+        rights = await ask(site.root, "Rights")
+        assert [one.user for one in rights.rights if "join" in one.user] == [misused]
+        assert rights.users == before + 1
+        texts = [one.text for one in (await ask(site.root, "Events")).events if "join" in one.text]
+        assert sorted(texts) == [
+            "root created a join token",
+            "root created a join token",
+            f"root granted a permission to role {misused}",
+        ]

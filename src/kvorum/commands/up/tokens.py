@@ -16,6 +16,7 @@ import time
 from typing import Final, NamedTuple
 
 from kvorum.commands.up.errors import Trouble
+from kvorum.common.reserved import TOKEN_USERS
 
 LIFE: Final = 3600
 """How long a token is valid, in seconds."""
@@ -26,7 +27,6 @@ _ID_BYTES: Final = _EXPIRY_BYTES + 8
 _CHECK_BYTES: Final = 1
 """The length of the checksum, which distinguishes a damaged token from an expired one."""
 _FORM: Final = "kv1"
-_USERS: Final = "kvorum-join-"
 _EARLIER_BYTES: Final = HASH_BYTES + SECRET_BYTES + _CHECK_BYTES
 """The length of the tokens that Kvorum made before they had an id."""
 NO_AUTHORITY: Final = bytes(HASH_BYTES)
@@ -64,7 +64,7 @@ class Token(NamedTuple):
     @property
     def user(self) -> str:
         """Also the name of the user's role, and the last part of the key that it can write."""
-        return f"{_USERS}{self.id.hex()}"
+        return f"{TOKEN_USERS}{self.id.hex()}"
 
     @property
     def password(self) -> str:
@@ -85,17 +85,17 @@ def secret_of(token_id: bytes, shared: str) -> bytes:
 
 def is_tokens_user(name: str) -> bool:
     """Whether a user or role belongs to a token, perhaps to one of an earlier version."""
-    return name.startswith(_USERS)
+    return name.startswith(TOKEN_USERS)
 
 
 def valid_id(user: str) -> bytes | None:
     """Return the id of the token with this user. None if the token has expired, or if it is of an
     earlier version."""
     try:
-        found = bytes.fromhex(user.removeprefix(_USERS))
+        found = bytes.fromhex(user.removeprefix(TOKEN_USERS))
     except ValueError:
         return None
-    is_valid = len(found) == _ID_BYTES and f"{_USERS}{found.hex()}" == user
+    is_valid = len(found) == _ID_BYTES and f"{TOKEN_USERS}{found.hex()}" == user
     return found if is_valid and not has_expired(found) else None
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from kvorum.common.log import get_logger
 from kvorum.common.pb import etcdserverpb as pb
+from kvorum.common.reserved import TOKEN_USERS, is_own_key
 from kvorum.member.alarm import alarm_name
 from kvorum.member.ipc.names import (
     EVERYTHING,
@@ -254,6 +255,11 @@ class EventLog:
             if isinstance(value, str)
         }
         active, passive = _USERS[news.kind]
+        if _is_for_token(news, names):
+            # A token causes about ten changes. One event is enough.
+            if news.kind != "auth_user_add":
+                return
+            active, passive = "created a join token", "A join token was created"
         user = label_of(news.user)
         text = f"{user} {active}" if user else passive
         # Empty names are missing from the fields.
@@ -275,6 +281,17 @@ def _entry(news: News) -> pb.InternalRaftRequest:
 def _request(news: News) -> Any:
     """Return the request in an entry of the log."""
     return getattr(_entry(news), news.kind)
+
+
+def _is_for_token(news: News, names: dict[str, Label]) -> bool:
+    """Whether a change of users or roles is part of a join token's normal life."""
+    named = [names[field] for field in ("name", "user", "role") if field in names]
+    if not named or not all(name.startswith(TOKEN_USERS) for name in named):
+        return False
+    if news.kind == "auth_role_grant_permission":
+        permission = _request(news).perm
+        return is_own_key(permission.key, permission.range_end)
+    return news.kind != "auth_user_change_password"
 
 
 _TELL: Final = {

@@ -14,6 +14,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from kvorum.common.pb import insightpb as pb
+from kvorum.common.reserved import TOKEN_USERS, is_own_key
 from kvorum.common.types import LeaseID
 from kvorum.member.backend import Bucket
 from kvorum.member.lease.records import decode_record
@@ -90,10 +91,11 @@ class HeldQuestion(Question):
         leases.sort(key=lambda lease: (lease.left or 0.0, lease.id))
         keys = _Keys(store)
         if request.ending:
-            ending = (lease for lease in leases if not lease.is_kept)
+            ending = (lease for lease in leases if not (lease.is_kept or self._is_own(lease, keys)))
             return pb.HeldResponse(
                 leases=[self._lease(lease, keys) for lease in islice(ending, limit)]
             )
+        leases = await in_turns(self._of_applications(leases, keys))
         queues = await in_turns(_queues(leases, keys))
         longest = nlargest(limit, queues, key=lambda name: len(queues[name]))
         return pb.HeldResponse(
@@ -101,6 +103,20 @@ class HeldQuestion(Question):
             all_leases=len(leases),
             locks=[_lock(name, sorted(queues[name])[: limit + 1]) for name in sorted(longest)],
         )
+
+    def _is_own(self, lease: _Held, attached: _Keys) -> bool:
+        """Whether Kvorum uses a lease for itself, to let a machine join."""
+        if keys := attached.of(lease.id):
+            return all(map(is_own_key, keys))
+        return self.insight.grants.users.get(lease.id, "").startswith(TOKEN_USERS)
+
+    def _of_applications(self, leases: Sequence[_Held], keys: _Keys) -> Stepwise[list[_Held]]:
+        found = []
+        for lease in leases:
+            if not self._is_own(lease, keys):
+                found.append(lease)
+            yield
+        return found
 
     async def _leases(self, store: StoreReader) -> list[_Held]:
         records = [decode_record(value) for _, value in store.reader.range(Bucket.LEASE, b"", None)]

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 from kvorum.common.keyranges import KeyRanges, below
 from kvorum.common.pb import authpb
 from kvorum.common.pb import insightpb as pb
+from kvorum.common.reserved import TOKEN_USERS, is_own_key
 from kvorum.member.auth import ROOT
 from kvorum.member.auth.rights import OPEN_END
 from kvorum.member.backend import Bucket
@@ -32,7 +33,8 @@ class _Reach(NamedTuple):
 
 
 class RightsQuestion(Question):
-    """Who can read and write under a prefix. Users who can do neither are not listed."""
+    """Who can read and write under a prefix. Users who can do neither are not listed, nor are
+    those of join tokens, unless somebody has given them other rights."""
 
     method = "Rights"
     request = pb.RightsRequest
@@ -81,20 +83,29 @@ def _rights(backend: BackendReader, prefix: bytes) -> Stepwise[pb.RightsResponse
     roles, users = (
         backend.range(name, b"", None) for name in (Bucket.AUTH_ROLES, Bucket.AUTH_USERS)
     )
+    of_tokens = set()
     for name, role in roles:
         # The role root allows everything, regardless of its permissions.
         permissions = authpb.Role.FromString(role).keyPermission
         reaches.setdefault(name.decode(errors="replace"), _reach(permissions, asked))
+        if _is_tokens(name) and all(is_own_key(one.key, one.range_end) for one in permissions):
+            of_tokens.add(name.decode(errors="replace"))
         yield
-    found = []
+    found, count = [], len(users)
     for name, user in users:
         granted = authpb.User.FromString(user).roles
         right = _right(name.decode(errors="replace"), granted, reaches, asked)
-        if right.roles:
+        if _is_tokens(name) and of_tokens.issuperset(granted):
+            count -= 1
+        elif right.roles:
             found.append(right)
         yield
     found.sort(key=lambda right: (-right.writes, -right.reads, right.user))
-    return pb.RightsResponse(rights=found, users=len(users))
+    return pb.RightsResponse(rights=found, users=count)
+
+
+def _is_tokens(name: bytes) -> bool:
+    return name.startswith(TOKEN_USERS.encode())
 
 
 def _reach(permissions: Iterable[authpb.Permission], asked: _Span) -> _Reach:
