@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.commands.cli.unit import UnitSettings, environment_file, groups_of, is_shared, unit_for
+from kvorum.commands.up import backups
+from kvorum.commands.up.errors import Trouble
 from kvorum.commands.up.home import VARIABLE, Home, folder_for
 from kvorum.common.config import ConfigError, FlagError, Resolved, ServerConfig, load
 
@@ -36,10 +38,16 @@ def main(args: list[str]) -> int:
     """Run ``kvorum service`` with these arguments, and return the exit code."""
     wanted = _parser().parse_args(args)
     program = str(Path(sys.argv[0]).absolute())
-    home = _home_of(wanted.command, os.environ)
+    up = _flags_of_up(wanted.command)
+    home = Home(up.data_dir or folder_for(os.environ)) if up else None
+    setup = None
     reads = [program, str(Path(sys.executable).resolve()), __file__]
-    if home is not None:
-        service = _run_by_up(home, program)
+    if up is not None and home is not None:
+        try:
+            setup = backups.choose(home, up.backup_to) if up.backup_to else None
+        except Trouble as trouble:
+            return _fail(str(trouble))
+        service = _run_by_up(home, program, (setup or backups.saved(home)).url)
     else:
         try:
             loaded = load(wanted.command, os.environ)
@@ -68,6 +76,9 @@ def main(args: list[str]) -> int:
             " can read, such as /opt/kvorum. Move private keys to the member's directory, or allow"
             " the service's user to read them."
         )
+    if home is not None and setup is not None:
+        backups.apply(home, setup, print)
+        print("If the service is already running, restart it: systemctl restart kvorum")
     return _install(unit, service.secrets)
 
 
@@ -108,22 +119,28 @@ def _parser() -> argparse.ArgumentParser:
 # --- settings that the service takes from the terminal ------------------------------------------
 
 
-def _home_of(command: list[str], environ: Mapping[str, str]) -> Home | None:
-    """Return the directory of the member for ``kvorum up``; None for any other command."""
+def _flags_of_up(command: list[str]) -> argparse.Namespace | None:
+    """Return the flags of ``kvorum up``; None for any other command."""
+    # With only this flag, the user wants backups for the existing member, and not a new member.
+    flags = [word.partition("=")[0] for word in command if word.startswith("-")]
+    if flags == ["--backup-to"] and command[0].startswith("-"):
+        command = ["up", *command]
     if command[:1] not in ([], ["up"]):
         return None
     from kvorum.commands.up.main import parser
 
-    return Home(parser().parse_args(command[1:]).data_dir or folder_for(environ))
+    return parser().parse_args(command[1:])
 
 
-def _run_by_up(home: Home, program: str) -> UnitSettings:
+def _run_by_up(home: Home, program: str, backup_to: str) -> UnitSettings:
+    archive = _archive_folder(backup_to)
     # Omit the flags of `up`: they are only for the first start, and a join token is a secret.
     return UnitSettings(
         [program, "up"],
         places=[home.folder],
         required=[home.config, home.data],
-        owner=_owner([home.folder]),
+        owner=_owner([home.folder], archive),
+        archive=archive,
         variables={VARIABLE: home.folder},
         secrets=_variables(os.environ),
     )
@@ -133,7 +150,8 @@ def _run_by_flags(config: ServerConfig, command: list[str]) -> UnitSettings:
     logs = [os.path.dirname(output) for output in config.log_outputs if os.path.isabs(output)]
     named = dict.fromkeys(filter(None, (config.data_dir, config.wal_dir, *logs)))
     places = list(map(_existing, named))
-    owner = _owner(places)
+    archive = _archive_folder(config.backup_to)
+    owner = _owner(places, archive)
     here = os.getcwd()
     return UnitSettings(
         command,
@@ -144,6 +162,7 @@ def _run_by_flags(config: ServerConfig, command: list[str]) -> UnitSettings:
             if os.path.exists(path)
         ],
         owner=owner,
+        archive=archive,
         variables={},
         secrets=_variables(os.environ),
         # Omit a directory that the service's user cannot enter.
@@ -160,10 +179,19 @@ def _existing(path: str) -> str:
     return path
 
 
-def _owner(places: Iterable[str]) -> int | None:
+def _archive_folder(url: str) -> str:
+    """Return the directory of an archive; empty for a bucket, and in the shared directory."""
+    folder = url.removeprefix("file://") if url.startswith("file://") else ""
+    return "" if is_shared(folder) else folder
+
+
+def _owner(places: list[str], archive: str) -> int | None:
     """Return the ID of the user who must run a member that writes to these directories. None means
     a dynamic user of systemd."""
     elsewhere = next((place for place in places if not is_shared(place)), None)
+    if elsewhere is None and archive:
+        # A dynamic user could not own the backups, because its ID changes.
+        elsewhere = places[0]
     return None if elsewhere is None else os.stat(_existing(elsewhere)).st_uid
 
 

@@ -99,7 +99,9 @@ def _look_after(config: ServerConfig) -> None:
     home = home_with(config.data_dir)
     if home is not None:
         from kvorum.commands.up.attending import keep
+        from kvorum.commands.up.backups import use_credentials
 
+        use_credentials(home)
         keep(home, config)
 
 

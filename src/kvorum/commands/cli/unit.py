@@ -33,6 +33,9 @@ class UnitSettings(NamedTuple):
     """Environment variables in a file that only root can read."""
     folder: str = ""
     """The working directory; empty for none."""
+    archive: str = ""
+    """The directory for backups, if it is not in the shared directory. The member also runs if this
+    directory is not mounted."""
 
 
 _UNIT: Final = """\
@@ -40,7 +43,7 @@ _UNIT: Final = """\
 [Unit]
 Description=Kvorum, a member of a replicated key-value store
 Wants=network-online.target
-After=network-online.target
+After=network-online.target remote-fs.target
 {conditions}
 [Service]
 Type=notify
@@ -120,7 +123,9 @@ def unit_for(service: UnitSettings, secrets_file: str) -> str:
     context.append(f"ExecStart={' '.join(words)}")
     user = _OWN_USER
     if service.owner is not None:
-        user = _OWNER.format(user=_user_name(service.owner), places=_words(service.places))
+        # Because of the dash, a directory that is missing is not an error.
+        places = [*service.places, *([f"-{service.archive}"] if service.archive else [])]
+        user = _OWNER.format(user=_user_name(service.owner), places=_words(places))
     return _UNIT.format(conditions=_lines(conditions), context=_lines(context), user=user)
 
 

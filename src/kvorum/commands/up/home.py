@@ -72,6 +72,10 @@ class Home:
         deleted once they have arrived."""
         self.address = self._path("address")
         """The advertised address, as of the last start at which the machine had it."""
+        self.backup_variables = self._path("backup.env")
+        """The environment variables with the credentials for the backup archive."""
+        self.join_backups = self._path("join.backups")
+        """The cluster's settings for backups, until this machine has joined."""
         self.replaced = self._path("replaced")
         """The member that this machine replaces, as the user typed it. After an interruption, that
         member may already be removed from the cluster."""

@@ -13,18 +13,19 @@ determine whether a token can still be used, and by which machine.
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvorum.client.data import Entry
 from kvorum.client.errors import Denied, Error
 from kvorum.commands.up.authority import Authority, hash_of, is_whole
+from kvorum.commands.up.backups import saved
 from kvorum.commands.up.certificates import authority_of, config_of
 from kvorum.commands.up.errors import Trouble
 from kvorum.commands.up.home import Home
 from kvorum.commands.up.replacing import PATIENCE, PAUSE, Say, persist
 from kvorum.commands.up.sealing import make_request, read_request, seal, unseal
 from kvorum.commands.up.tokens import (
-    LIFE,
     NEW_TOKEN,
     NO_AUTHORITY,
     Token,
@@ -34,13 +35,13 @@ from kvorum.commands.up.tokens import (
     secret_of,
     valid_id,
 )
-from kvorum.common import errors
+from kvorum.common import errors, reserved
 from kvorum.common.log import get_logger
 
 if TYPE_CHECKING:
     from kvorum.client import Client
 
-KEYS: Final = "kvorum/join/"
+KEYS: Final = f"{reserved.KEYS}join/"
 _ANSWER_LIFE: Final = 60
 """How long requests and responses are kept, in seconds. An interrupted machine asks again."""
 _ASK_SECONDS: Final = 5.0
@@ -63,6 +64,8 @@ class Papers(NamedTuple):
     authority: Authority
     user: str
     password: str
+    backups: Sequence[Any] = ()
+    """The fields of a `Setup`; empty if the member takes no backups."""
 
     @property
     def shared(self) -> str:
@@ -79,7 +82,9 @@ def _papers(home: Home) -> Papers | None:
     authority = authority_of(home)
     # Without TLS there is neither a certificate nor a key.
     is_complete = bool(authority.certificate) == bool(authority.key)
-    return Papers(authority, access.user, access.password) if is_complete else None
+    setup = saved(home)
+    backups = setup if setup.url else ()
+    return Papers(authority, access.user, access.password, backups) if is_complete else None
 
 
 def invite(home: Home, client: Client) -> Token:
@@ -96,9 +101,11 @@ def invite(home: Home, client: Client) -> Token:
     token = new_token(address, known_by, papers.shared)
     remove_old(client)
     key = KEYS + token.user
-    client.put(key, "", ttl=LIFE)  # members of earlier versions delete tokens that have no key
     auth = client.auth
     auth.add_role(token.user)
+    # Members of earlier versions delete tokens that have no key. It needs no lease, because it is
+    # deleted with the role.
+    client.put(key, "")
     auth.grant_permission(token.user, "write", key)
     auth.add_user(token.user, password=token.password)
     auth.grant_role(token.user, token.user)
@@ -233,8 +240,8 @@ def _refused(token: Token) -> Trouble:
 def _open(answer: Entry, private_key: str, token: Token) -> Papers | None:
     """Return the secrets in a response; None if no member of the token's cluster wrote it."""
     try:
-        authority, user, password = unseal(answer.raw, private_key, token.secret)
-        papers = Papers(Authority(*authority), user, password)
+        authority, user, password, *backups = unseal(answer.raw, private_key, token.secret)
+        papers = Papers(Authority(*authority), user, password, *map(tuple, backups))
         is_right = is_whole(papers.authority, token.authority) if token.has_tls else True
     except (TypeError, ValueError):
         return None

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.client.data import Member
 from kvorum.client.errors import Error
-from kvorum.commands.up import invitations
+from kvorum.commands.up import backups, invitations
 from kvorum.commands.up.authority import hash_of
 from kvorum.commands.up.certificates import authority_of
 from kvorum.commands.up.decide import choose_name, listed
@@ -128,6 +128,8 @@ def _keep(home: Home, token: Token, papers: invitations.Papers) -> ClusterAccess
     if papers.authority.certificate:
         write(home.authority, papers.authority.certificate)
         write(home.authority_key, papers.authority.key)
+    if papers.backups:
+        backups.receive(home, backups.Setup(*papers.backups))
     cacert = home.authority if token.has_tls else ""
     access = ClusterAccess(token.url, papers.user, papers.password, cacert)
     # This comes after the CA: if this file exists, the next attempt assumes that all are complete.

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
-from kvorum.commands.up import decide, joining, moving
+from kvorum.commands.up import backups, decide, joining, moving
 from kvorum.commands.up.attending import attend
 from kvorum.commands.up.certificates import certify, config_of
 from kvorum.commands.up.errors import Trouble
@@ -130,6 +130,13 @@ def parser() -> argparse.ArgumentParser:
         f" {SHARED} for root and ~/.local/share/kvorum for other users)",
     )
     made.add_argument(
+        "--backup-to",
+        metavar="URL",
+        help="back up continuously to this archive, such as s3://bucket/folder, with the"
+        f' credentials in the environment; "{backups.OFF}" disables backups (default: the setting'
+        " of this member, or of the cluster that it joins)",
+    )
+    made.add_argument(
         "--no-tls",
         action="store_true",
         default=False,
@@ -147,6 +154,8 @@ def prepare(home: Home, wanted: argparse.Namespace) -> None:
         if wanted.join is not None:
             joining.check_same_cluster(home, parse_token(_token(wanted)))
         _start_again(home, wanted)
+        if wanted.backup_to:
+            backups.apply(home, backups.choose(home, wanted.backup_to), say)
     elif os.path.exists(home.data):
         raise Trouble(
             f"{home.data} was not created by `kvorum up`. Start that member in the same way as"
@@ -205,7 +214,9 @@ def _found(home: Home, wanted: argparse.Namespace) -> None:
     )
     _require_place(at)
     name = decide.choose_name(wanted.name or "", socket.gethostname(), ())
+    setup = backups.choose(home, wanted.backup_to)
     found(home, _settings(home, name, at), at, say)
+    backups.apply(home, setup, say)
 
 
 def _join(home: Home, wanted: argparse.Namespace) -> None:
@@ -220,12 +231,15 @@ def _join(home: Home, wanted: argparse.Namespace) -> None:
     # Nothing was changed before this line, so a wrong address or a port in use has no effects.
     give_up(home)
     access = joining.fetch_papers(home, token, server, who, say=say)
+    setup = backups.choose(home, wanted.backup_to)
     new = joining.NewMember(str(at.peer_advertised), host, wanted.name or "", wanted.replace or "")
     name, cluster = joining.enter(home, access, new, say)
     # The file may still contain the address of an earlier member on this machine.
     write(home.access_file, access.text())
     settings = _settings(home, name, at) | decide.running_cluster(cluster)
+    backups.receive(home, setup)
     write(home.config, decide.render(settings))
+    backups.apply(home, setup, say)
     certify(home, config_of(home.config))
 
 
