@@ -71,7 +71,9 @@ def fact(scene: Scene) -> pb.Fact | None:
     if not report.newest:
         return pb.Fact(severity=severity, answer="No backups yet")
     detail = "not tested yet"
-    if report.tested:
+    if report.damage:
+        detail = "cannot be restored"
+    elif report.tested:
         tested = (scene.now - report.tested) / 1000
         detail = f"tested {age(tested)} ago"
         if tested > UNTESTED:

@@ -234,7 +234,7 @@ function Senders() {
   const columns = [
     { head: "User", width: 70, narrow: 61, cell: ({ user }) => user || undefined, mark: (load) => loadMark(findings, load) },
     { head: "From", width: 84, narrow: 80, cell: ({ address: from }) => from },
-    { head: "Prefix", width: 100, narrow: 94, cell: ({ prefix }) => html`<${Prefix} of=${prefix} />` },
+    { head: "Prefix", width: 100, narrow: 94, cell: ({ prefix }) => (prefix ? html`<${Prefix} of=${prefix} />` : undefined) },
     { head: "Requests/s", width: 74, narrow: 72, isFigure: true, cell: ({ calls = 0 }) => rate(calls) },
     {
       head: "Bytes",
