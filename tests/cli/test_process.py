@@ -17,18 +17,22 @@ from support.forked import launcher
 # A server process whose member does what the test wants, so that rare moments come at once.
 STAND_IN = """
 import asyncio, signal, sys
+from types import SimpleNamespace
 signal.signal(signal.SIGHUP, signal.SIG_DFL)  # which nohup ignores
 import kvorum.commands.cli.run as run
 from kvorum.commands.cli.server import main
 from kvorum.member.server.errors import BadInitialCluster, StartError
 
 class Member:
+    server = SimpleNamespace(state=SimpleNamespace(cluster=None))
     def __init__(self, config):
         self.died = asyncio.get_running_loop().create_future()
     async def start(self):
         {start}
     async def stop(self):
         {stop}
+    async def abdicate(self):
+        pass
     async def wait_fatal(self):
         return await asyncio.shield(self.died)
 

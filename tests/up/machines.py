@@ -83,6 +83,12 @@ class Machine:
         assert done.code == code, done.errors
         return done.out if code == 0 else done.errors
 
+    def doctor(self) -> str:
+        """What ``kvorumctl doctor`` prints here, whatever its exit code."""
+        environment = ENVIRONMENT | {"KVORUM_DIR": self.home.folder}
+        done = run_tool(["kvorumctl", "doctor"], environment)
+        return done.out + done.errors
+
     def client(self) -> Client:
         """As the machine's own user."""
         access = self.home.access()

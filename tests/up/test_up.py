@@ -260,8 +260,9 @@ def test_a_member_that_cannot_start_says_why(machines: Machines) -> None:
     (log,) = Path(first.home.data, "member", "wal").glob("*.wal")
     log.write_bytes(b"\xff" * 4096)
     said = first.fails()
-    assert "The member could not start. The last error in " in said
-    assert "failed to start: " in said
+    assert "The member stopped because one of its files is damaged: " in said
+    assert f"Its log is {first.home.log}" in said
+    assert f"do: kvorumutl verify {first.home.data}" in first.doctor()
 
 
 def test_a_member_goes_on_when_nobody_reads_what_it_says(machines: Machines) -> None:

@@ -322,6 +322,11 @@ class Member:
             closing.push_async_callback(self._clients.drain)
         lg.info("closed etcd server", name=self.config.name, data_dir=self.config.data_dir)
 
+    async def abdicate(self) -> None:
+        """After `wait_fatal` has returned, disconnect all clients and hand over leadership."""
+        self._clients.close()
+        await self.server.abdicate()
+
     async def wait_fatal(self) -> BaseException:
         """Wait until the member fails while running, and return the error."""
         return await asyncio.shield(self.server.failure)

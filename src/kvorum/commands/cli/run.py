@@ -6,6 +6,7 @@ import asyncio
 import gc
 import os
 import signal
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +18,9 @@ from kvorum.common.config import ServerConfig
 from kvorum.common.config.server import cluster_of_one
 from kvorum.common.net.urls import join
 from kvorum.embed import Member
+from kvorum.embed.farewell import Farewell
 from kvorum.member.backend import FILE_NAME, BackendError, CorruptError, DamagedFile
+from kvorum.member.ipc.lastwords import LastWords
 from kvorum.member.server.errors import (
     BadInitialCluster,
     DiscoveryFailed,
@@ -40,20 +43,28 @@ class Died(Exception):
     """Raised when a running member cannot continue. The exception's cause is the reason."""
 
 
-def run(config: ServerConfig) -> int:
+def run(config: ServerConfig, report: Callable[[LastWords], None]) -> int:
     """Run a member until a signal arrives, which then terminates the process. Otherwise, return the
-    exit code: 0 if the member was removed from its cluster, and 1 after an error."""
+    exit code: 0 if the member was removed from its cluster, and 1 after an error. ``report``
+    is called with the reason for an error."""
+    farewell = Farewell(config)
+    farewell.withdraw()
+
+    def leave(cause: BaseException) -> None:
+        report(farewell.leave(cause))
+
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         try:
-            number = runner.run(_serve(config))
+            number = runner.run(_serve(config, farewell))
         except StartFailed as failure:
+            leave(failure.__cause__ or failure)
             return _report_failed_start(config, failure)
         except Died as death:
-            _report_death(death)
+            _report_death(death, leave)
     return 0 if number is None else process.end_by(number)
 
 
-async def _serve(config: ServerConfig) -> signal.Signals | None:
+async def _serve(config: ServerConfig, farewell: Farewell) -> signal.Signals | None:
     """Run a member. Return the signal that stopped it, or None if it was removed from its cluster.
 
     If a file turns out to be damaged, the member starts again, which replaces the file. Raises
@@ -70,6 +81,7 @@ async def _serve(config: ServerConfig) -> signal.Signals | None:
         # This comes after the start, which reads the report of the previous run, because it empties
         # the file.
         report_crashes(Path(config.snap_dir) / FILE_NAME)
+        farewell.reserve(member.server.state.cluster)
         process.notify_init_daemon()
         died = asyncio.ensure_future(member.wait_fatal())
         await asyncio.wait((signals, died), return_when=asyncio.FIRST_COMPLETED)
@@ -80,6 +92,8 @@ async def _serve(config: ServerConfig) -> signal.Signals | None:
             await _stop(member)
             return number
         cause = died.exception() or died.result()
+        if not isinstance(cause, MemberRemoved):
+            await member.abdicate()
         if isinstance(cause, DamagedFile | CorruptError):
             lg.warn("starting again to replace a damaged file", error=str(cause))
         elif not isinstance(cause, MemberRemoved):
@@ -164,12 +178,15 @@ def _hint_at_token(config: ServerConfig, cause: DiscoveryFailed) -> None:
     lg.warn("do not reuse discovery token; generate a new one to bootstrap a cluster")
 
 
-def _report_death(death: Died) -> None:
-    """Log the error and exit immediately with code 1. Usually, the disk has failed, so nothing more
-    may be written, and a thread that hangs in the kernel must not delay the exit."""
+def _report_death(death: Died, leave: Callable[[BaseException], None]) -> None:
+    """Log the error, ``leave`` the last words, and exit with code 1. Usually, the disk has failed,
+    so no data may be written, and a thread that hangs in the kernel must not delay the exit."""
     cause = death.__cause__
     assert cause is not None
     try:
         lg.fatal("member died", error=cause, stacktrace=log.exception_stack(cause))
     finally:
-        os._exit(1)
+        try:
+            leave(cause)
+        finally:
+            os._exit(1)

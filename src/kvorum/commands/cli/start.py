@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import NoReturn
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NoReturn
 
 from kvorum import compiled
 from kvorum.commands.cli import process
@@ -18,14 +19,18 @@ from kvorum.common.config.logs import configure_log
 from kvorum.common.config.report import start_fields
 from kvorum.common.masking import masked_arguments
 
+if TYPE_CHECKING:
+    from kvorum.member.ipc.lastwords import LastWords
+
 SEE_HELP = "\nUsage: kvorum [flags]\nSee kvorum --help for all flags.\n"
 
 lg = log.get_logger()
 
 
-def start(args: list[str]) -> int:
+def start(args: list[str], report: Callable[[LastWords], None] = lambda _: None) -> int:
     """Run ``kvorum`` with these arguments. Return the exit code: 0 for help, version and a clean
-    exit, 1 for invalid settings or a failed start, and 2 for an invalid command line."""
+    exit, 1 for invalid settings or a failed start, and 2 for an invalid command line. If the member
+    stops because of an error, ``report`` is called with the reason."""
     try:
         _start_failpoints()
         loaded = load(args, os.environ)
@@ -42,7 +47,7 @@ def start(args: list[str]) -> int:
         return 2
     except ConfigError as error:
         return _report_bad_settings(args, error)
-    return _run(args, loaded)
+    return _run(args, loaded, report)
 
 
 def start_up(args: list[str]) -> int:
@@ -73,7 +78,7 @@ def _report_bad_settings(args: list[str], error: ConfigError) -> int:
     return 1
 
 
-def _run(args: list[str], loaded: Resolved) -> int:
+def _run(args: list[str], loaded: Resolved, report: Callable[[LastWords], None]) -> int:
     lg.info("Running: ", args=masked_arguments([sys.argv[0], *args]))
     for level, msg, fields in loaded.notices:
         {"info": lg.info, "warn": lg.warn}[level](msg, **fields)
@@ -90,7 +95,7 @@ def _run(args: list[str], loaded: Resolved) -> int:
 
     _log_form()
     _look_after(loaded.config)
-    return run(loaded.config)
+    return run(loaded.config, report)
 
 
 def _look_after(config: ServerConfig) -> None:

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
-from kvorum.commands.up import backups, decide, joining, moving
+from kvorum.commands.up import backups, decide, joining, moving, stopping
 from kvorum.commands.up.attending import attend
 from kvorum.commands.up.certificates import certify, config_of
 from kvorum.commands.up.errors import Trouble
@@ -25,9 +25,11 @@ from kvorum.commands.up.tokens import parse_token
 from kvorum.common.config.resolve import default_host
 from kvorum.common.net.urls import EVERYWHERE, URL
 from kvorum.common.stdio import shown_lines
+from kvorum.member.ipc.lastwords import LastWords
 
-Start = Callable[[list[str]], int]
-"""Runs ``kvorum`` with these flags until it stops, and returns its exit code."""
+Start = Callable[[list[str], Callable[[LastWords], None]], int]
+"""Runs ``kvorum`` with these flags until it stops, and returns its exit code. The function is
+called with the reason if the member stops because of an error."""
 
 _EVERYWHERE: Final = "0.0.0.0:2379"
 _LOG_END: Final = 1 << 16
@@ -191,7 +193,8 @@ def _start_again(home: Home, wanted: argparse.Namespace) -> None:
     for url in (*config.listen_client_urls, *config.listen_peer_urls):
         # An address that the member is leaving only has to be free if the machine still has it.
         if new.listens == old.listens or url.host in EVERYWHERE or moving.is_local(url.host):
-            _require_free(url, "This member may already be running.")
+            with stopping.leaving_words(config, url):
+                _require_free(url, "This member may already be running.")
     if new != old:
         _require_place(new)
         moving.move(home, config, new)
@@ -289,10 +292,18 @@ def _run(home: Home, start: Start) -> int:
     """Run the member like ``kvorum --config-file``, and return the exit code. The log is in a file,
     so a failure is also reported in the terminal."""
     before = _size(home.log)
+    reported: list[LastWords] = []
+
+    def report(words: LastWords) -> None:
+        reported.append(words)
+        _fail(f"{stopping.described(words)}\nIts log is {home.log}")
+
     try:
-        code = start(["--config-file", home.config])
+        code = start(["--config-file", home.config], report)
     except SystemExit as end:
         code = end.code if isinstance(end.code, int) else 1
+    if reported:
+        return code
     if code:
         why = _last_error(home.log, before)
         return _fail(f"The member could not start. {why}")

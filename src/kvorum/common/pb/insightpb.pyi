@@ -239,6 +239,8 @@ class MemberReport(_message.Message):
     CLIENT_URLS_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     SILENCE_FIELD_NUMBER: _builtins.int
+    LAST_WORDS_FIELD_NUMBER: _builtins.int
+    HEARD_WORDS_FIELD_NUMBER: _builtins.int
     LAST_HEARD_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
@@ -315,6 +317,14 @@ class MemberReport(_message.Message):
     @_builtins.property
     def client_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
+    def last_words(self) -> Global___LastWords:
+        """why it has stopped, if it could say so"""
+
+    @_builtins.property
+    def heard_words(self) -> _containers.RepeatedCompositeFieldContainer[Global___LastWords]:
+        """those of other members; only in responses to "local" requests"""
+
+    @_builtins.property
     def sync_history(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """p99 of each of the last 60 minutes, the newest last; -1 if unknown"""
 
@@ -344,6 +354,8 @@ class MemberReport(_message.Message):
         client_urls: _abc.Iterable[_builtins.str] | None = ...,
         state: Global___MemberReport.State.ValueType = ...,
         silence: _builtins.str = ...,
+        last_words: Global___LastWords | None = ...,
+        heard_words: _abc.Iterable[Global___LastWords] | None = ...,
         last_heard: _builtins.int | None = ...,
         version: _builtins.str = ...,
         release: _builtins.str = ...,
@@ -376,9 +388,9 @@ class MemberReport(_message.Message):
         compacted: _builtins.int = ...,
         corrupt: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "clock_offset", b"clock_offset", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "last_heard", b"last_heard", "launch", b"launch", "memory", b"memory", "quota", b"quota", "started", b"started", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "clock_offset", b"clock_offset", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "memory", b"memory", "quota", b"quota", "started", b"started", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "alarms", b"alarms", "applied", b"applied", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "committed", b"committed", "compacted", b"compacted", "corrupt", b"corrupt", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "id", b"id", "last_heard", b"last_heard", "launch", b"launch", "leader", b"leader", "learner", b"learner", "memory", b"memory", "name", b"name", "peer_urls", b"peer_urls", "quota", b"quota", "release", b"release", "repaired", b"repaired", "silence", b"silence", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "alarms", b"alarms", "applied", b"applied", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "committed", b"committed", "compacted", b"compacted", "corrupt", b"corrupt", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "heard_words", b"heard_words", "id", b"id", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "leader", b"leader", "learner", b"learner", "memory", b"memory", "name", b"name", "peer_urls", b"peer_urls", "quota", b"quota", "release", b"release", "repaired", b"repaired", "silence", b"silence", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__backup: _TypeAlias = _typing.Literal["backup"]  # noqa: Y015
     _WhichOneofArgType__backup: _TypeAlias = _typing.Literal["_backup", b"_backup"]  # noqa: Y015
@@ -402,6 +414,8 @@ class MemberReport(_message.Message):
     _WhichOneofArgType__disk_size: _TypeAlias = _typing.Literal["_disk_size", b"_disk_size"]  # noqa: Y015
     _WhichOneofReturnType__last_heard: _TypeAlias = _typing.Literal["last_heard"]  # noqa: Y015
     _WhichOneofArgType__last_heard: _TypeAlias = _typing.Literal["_last_heard", b"_last_heard"]  # noqa: Y015
+    _WhichOneofReturnType__last_words: _TypeAlias = _typing.Literal["last_words"]  # noqa: Y015
+    _WhichOneofArgType__last_words: _TypeAlias = _typing.Literal["_last_words", b"_last_words"]  # noqa: Y015
     _WhichOneofReturnType__memory: _TypeAlias = _typing.Literal["memory"]  # noqa: Y015
     _WhichOneofArgType__memory: _TypeAlias = _typing.Literal["_memory", b"_memory"]  # noqa: Y015
     _WhichOneofReturnType__quota: _TypeAlias = _typing.Literal["quota"]  # noqa: Y015
@@ -434,6 +448,8 @@ class MemberReport(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__disk_size) -> _WhichOneofReturnType__disk_size | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_heard) -> _WhichOneofReturnType__last_heard | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_words) -> _WhichOneofReturnType__last_words | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__memory) -> _WhichOneofReturnType__memory | None: ...
     @_typing.overload
@@ -523,6 +539,66 @@ class BackupReport(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__tested) -> _WhichOneofReturnType__tested | None: ...
 
 Global___BackupReport: _TypeAlias = BackupReport  # noqa: Y015
+
+@_typing.final
+class LastWords(_message.Message):
+    """The reason that a member gave when it stopped because of an error."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Cause:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _CauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[LastWords._Cause.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        OTHER: LastWords._Cause.ValueType  # 0
+        DISK_FULL: LastWords._Cause.ValueType  # 1
+        DISK_FAILED: LastWords._Cause.ValueType  # 2
+        DAMAGED: LastWords._Cause.ValueType  # 3
+        PORT_IN_USE: LastWords._Cause.ValueType  # 4
+        CANNOT_LISTEN: LastWords._Cause.ValueType  # 5
+
+    class Cause(_Cause, metaclass=_CauseEnumTypeWrapper): ...
+    OTHER: LastWords.Cause.ValueType  # 0
+    DISK_FULL: LastWords.Cause.ValueType  # 1
+    DISK_FAILED: LastWords.Cause.ValueType  # 2
+    DAMAGED: LastWords.Cause.ValueType  # 3
+    PORT_IN_USE: LastWords.Cause.ValueType  # 4
+    CANNOT_LISTEN: LastWords.Cause.ValueType  # 5
+
+    MEMBER_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
+    WITHDRAWN_FIELD_NUMBER: _builtins.int
+    member: _builtins.int
+    time: _builtins.int
+    """by its own clock"""
+    cause: Global___LastWords.Cause.ValueType
+    error: _builtins.str
+    place: _builtins.str
+    """the directory or address that caused the error"""
+    withdrawn: _builtins.bool
+    """the member has been started again since"""
+    def __init__(
+        self,
+        *,
+        member: _builtins.int = ...,
+        time: _builtins.int = ...,
+        cause: Global___LastWords.Cause.ValueType = ...,
+        error: _builtins.str = ...,
+        place: _builtins.str = ...,
+        withdrawn: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "error", b"error", "member", b"member", "place", b"place", "time", b"time", "withdrawn", b"withdrawn"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LastWords: _TypeAlias = LastWords  # noqa: Y015
 
 @_typing.final
 class Certificate(_message.Message):

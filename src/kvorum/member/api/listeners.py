@@ -20,7 +20,7 @@ from kvorum.common.h2.server.server import BACKLOG
 from kvorum.common.log import get_logger
 from kvorum.common.net.keepalive import keep_alive
 from kvorum.common.net.urls import URL, to_look_up
-from kvorum.member.server.errors import StartError
+from kvorum.member.server.errors import CannotListen
 
 if TYPE_CHECKING:
     from kvorum.common.net.tls.acceptor import Acceptor
@@ -72,7 +72,7 @@ class Listeners:
                 for listening in sockets:
                     listening.listen(BACKLOG)
         except OSError as error:
-            raise StartError(f"listen {url}: {error.strerror or error}") from error
+            raise CannotListen(url, error) from error
         if not url.is_unix:
             url = url.with_port(sockets[0].getsockname()[1])
         return url, sockets
@@ -149,7 +149,7 @@ class Listeners:
             try:
                 await server.listen(listening, accept=accept)
             except OSError as error:
-                raise StartError(f"listen {urls[0]}: {error.strerror or error}") from error
+                raise CannotListen(urls[0], error) from error
 
     def message_bytes(self) -> tuple[int, int]:
         """Return the bytes of gRPC messages received and sent, including the prefix of each

@@ -157,3 +157,5 @@ class Status(NamedTuple):
     memory: int
     log_waits: float
     """Seconds for which the log's disk has not responded."""
+    last_words: list[bytes]
+    """The encoded last words of other members."""

@@ -37,6 +37,7 @@ from kvorum.member.server.booted import Booted
 from kvorum.member.server.cluster.blame import Blame
 from kvorum.member.server.cluster.cluster_work import ClusterWork
 from kvorum.member.server.cluster.corruption import CheckedServer, CorruptionChecks
+from kvorum.member.server.cluster.departures import Departures
 from kvorum.member.server.cluster.downgrade import Downgrades
 from kvorum.member.server.cluster.handover import HandOver
 from kvorum.member.server.cluster.heartbeats import HeartbeatWatch
@@ -316,6 +317,7 @@ def make_peers(given: Surroundings, state: MemberState, consensus: Consensus) ->
         installer=installer,
         host=host,
         promises=Promises(raft, cluster),
+        departures=Departures(cluster, raft.transport.active_since, loop.time),
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvorum.common.net.urls import URL
 from kvorum.member.wal.errors import BrokenSequence, CorruptLog, LogNotFound, SnapshotNotFound
 
 TOO_MANY_LEARNERS: Final = "membership: too many learner members in cluster"
@@ -13,6 +14,14 @@ receive the same error with the prefix ``etcdserver`` (`errors.TooManyLearners`)
 
 class StartError(Exception):
     """Raised when the member cannot start. The message explains the cause and the solution."""
+
+
+class CannotListen(StartError):
+    """Raised when the member cannot listen on one of its URLs."""
+
+    def __init__(self, url: URL, error: OSError) -> None:
+        super().__init__(f"listen {url}: {error.strerror or error}")
+        self.address = url.netloc
 
 
 class BadDataDirectory(StartError):

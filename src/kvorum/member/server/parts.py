@@ -16,6 +16,7 @@ from kvorum.member.mvcc.watch.hub import WatchHub
 from kvorum.member.server.apply.applier import Applier
 from kvorum.member.server.cluster.blame import Blame
 from kvorum.member.server.cluster.cluster_work import ClusterWork
+from kvorum.member.server.cluster.departures import Departures
 from kvorum.member.server.cluster.heartbeats import HeartbeatWatch
 from kvorum.member.server.cluster.host import PeerHost
 from kvorum.member.server.cluster.peerlist import PeerList
@@ -92,6 +93,7 @@ class Peers(NamedTuple):
     installer: SnapshotInstaller
     host: PeerHost
     promises: Promises
+    departures: Departures
 
 
 class Upkeep(NamedTuple):

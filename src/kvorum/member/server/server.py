@@ -18,6 +18,7 @@ from kvorum.common.h2.server.http import HttpHandler
 from kvorum.common.telemetry import Telemetry
 from kvorum.common.types import MemberID
 from kvorum.member.backend import BackendError
+from kvorum.member.ipc.lastwords import PATH as LAST_WORDS_PATH
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.peer.interface import MakeTransport
 from kvorum.member.server import assembly
@@ -179,6 +180,7 @@ class Server:
         every, autocompactor = self.tasks.every, self.upkeep.autocompactor
         every(self.config.tick, self._tick)
         every(SWEEP_INTERVAL, self._sweep)
+        every(SWEEP_INTERVAL, self.peers.departures.look)
         every(EXPIRY_INTERVAL, self.cluster_work.expire_leases)
         every(PURGE_INTERVAL, self._purge)
         every(CALLERS_INTERVAL, self.users.callers.tick)
@@ -189,6 +191,14 @@ class Server:
         if autocompactor is not None:
             every(autocompactor.interval, autocompactor.check)
         self._tell_progress()
+
+    async def abdicate(self) -> None:
+        """After a failure, let another member take over without waiting for an election timeout."""
+        assert self.failure.done()
+        self.tasks.cancel_timers()
+        if self.state.lessor.primary:
+            self.state.lessor.demote()  # the next leader would not know about renewals
+        await self.cluster_work.hand_over.after_failure()
 
     async def stop(self) -> None:
         """Fail all waiting requests, write everything to disk, and close the files.
@@ -266,6 +276,7 @@ class Server:
             RECORDS_PATH: self.state.mending.answer,
             DATABASE_PATH: lending.answer,
             PROMISES_PATH: self.peers.promises.answer,
+            LAST_WORDS_PATH: self.peers.departures.answer,
             REJOIN_PATH: rejoining.rejoin,
             PROMOTE_AGAIN_PATH: rejoining.promote,
         }

@@ -49,6 +49,7 @@ FIELDS: Final[Mapping[str, _Seen]] = {
     "insightpb.MemberReport": _Seen(
         "launch peer_urls compacted corrupt "
         "id name client_urls state silence last_heard version release started committed applied"
+        " last_words heard_words"
         " behind sync_p50 sync_p99 sync_history clock_offset db_size db_size_in_use quota disk_free"
         " disk_size certificates calls call_p99 alarms memory cpu term leader learner backup"
         " repaired"
@@ -59,6 +60,7 @@ FIELDS: Final[Mapping[str, _Seen]] = {
         root="archive signing_key",
         hinted="errors damage",
     ),
+    "insightpb.LastWords": _Seen("member time cause withdrawn", root="place", hinted="error"),
     "insightpb.Certificate": _Seen("use ends", root="file name"),
     "insightpb.DiagnoseResponse": _Seen("header facts findings next checks members"),
     "insightpb.Fact": _Seen("question severity answer detail detail_severity"),

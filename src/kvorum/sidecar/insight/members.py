@@ -11,8 +11,10 @@ from kvorum.common.jsontext import parse_json
 from kvorum.common.pb import insightpb as pb
 from kvorum.common.types import MemberID
 from kvorum.member.alarm import alarm_name
+from kvorum.member.ipc.lastwords import decode_words
 from kvorum.member.ipc.observed import Status
 from kvorum.member.membership import ClusterMember
+from kvorum.sidecar.insight.lastwords import as_message, assign_last_words
 from kvorum.sidecar.insight.others import OF_ETCD, PATIENCE, Heard
 from kvorum.sidecar.insight.questions import Question
 from kvorum.sidecar.insight.rules.advice import NEVER_STARTED
@@ -63,6 +65,7 @@ class MembersQuestion(Question):
         report.term, report.leader = status.term, status.leader
         report.committed, report.applied = status.committed, status.applied
         report.alarms.extend(_alarms(me.id, status))
+        report.heard_words.extend(as_message(decode_words(one)) for one in status.last_words)
         if self.insight.backups is not None:
             report.backup.CopyFrom(self.insight.backups.report(status))
 
@@ -133,6 +136,7 @@ class MembersQuestion(Question):
                 self.insight.launches.note(heard.member, report.launch)
                 report.clock_offset = _least_offset(report.clock_offset, heard.seconds)
                 reports.append(report)
+        assign_last_words(reports)
         now = round(self.known.unix_time() * 1000)
         for report in reports:
             if not report.silence:

@@ -6,6 +6,7 @@ no member responds, this module applies the same rules to what is visible from o
 
 from __future__ import annotations
 
+import os
 import re
 import time
 from collections.abc import Iterator
@@ -18,6 +19,7 @@ from kvorum.commands.tools.ctl.endpoints import EndpointReply, ask_all
 from kvorum.commands.tools.ctl.events import FORMATS
 from kvorum.commands.tools.ctl.failures import failure
 from kvorum.commands.tools.ctl.insights import DIAGNOSE, UNKNOWN_METHOD, ask_member, moment, named
+from kvorum.commands.tools.ctl.lastwords import add_local_words
 from kvorum.commands.tools.ctl.show import check_format, write, write_json
 from kvorum.commands.tools.options import Invocation
 from kvorum.common.pb import insightpb as pb
@@ -48,6 +50,7 @@ def doctor(call: Invocation) -> int:
     check_words(call, 0, 0, "doctor command accepts no arguments")
     name = check_format(call, FORMATS)
     found = diagnosis(call)
+    add_local_words(found, os.environ)
     if name == "json":
         write_json(named(found))
     else:

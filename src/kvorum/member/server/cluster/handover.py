@@ -1,4 +1,4 @@
-"""Transfers leadership when the leader stops, or when the disk of its log hangs.
+"""Transfers leadership when the leader stops or fails, or when the disk of its log hangs.
 
 Without the transfer, the other members would notice that a leader has stopped only after an
 election timeout. A leader with a hanging disk would remain the leader as long as the disk hangs,
@@ -16,6 +16,7 @@ from typing import Any
 from kvorum.common.log import get_logger
 from kvorum.common.types import MemberID
 from kvorum.member.membership import RaftCluster
+from kvorum.member.raft.types import Message, MsgType
 from kvorum.member.server.consensus.raftnode import RaftNode
 
 lg = get_logger()
@@ -75,6 +76,32 @@ class HandOver:
             await asyncio.sleep(self.tick)
         took = timedelta(seconds=self.loop.time() - started)
         lg.info("leadership transfer finished", took=took, **about)
+
+    async def after_failure(self) -> None:
+        """If this member was the leader when it failed, tell the follower with the longest log to
+        campaign now.
+
+        `run` would need Raft, which must stay stopped: after a failed write, this member can
+        neither vote nor acknowledge anything. The message sent here promises nothing. It only ends
+        the follower's election timeout early, and the others vote by the usual rules.
+        """
+        raft, local = self.raft, self.cluster.local
+        connected = {
+            voter: progress.match
+            for voter, progress in (raft.progress() if raft.is_leader else {}).items()
+            if voter != local
+            and not progress.is_learner
+            and raft.transport.active_since(voter) is not None
+        }
+        if not connected:
+            return
+        target = max(connected, key=lambda voter: connected[voter])
+        # The last appends use another connection. If the message overtook them, the target's log
+        # could be shorter than another follower's, and it would lose the election.
+        await asyncio.sleep(self.tick / 2)
+        lg.info("handing over leadership after a failure", transferee_member_id=f"{target:x}")
+        raft.transport.send([Message(MsgType.TIMEOUT_NOW, target, local, term=raft.term)])
+        await asyncio.sleep(0)  # the event loop writes to its sockets at the end of a turn
 
     def check_log(self) -> None:
         """Start a transfer if this member leads and the disk of its log hangs. If the transfer has

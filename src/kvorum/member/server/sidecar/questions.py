@@ -95,6 +95,7 @@ class Questions:
             resident_bytes(),
             # The first tick may have come right after the write began, so it does not count.
             max(0, raft.log_waits - 1) * self.config.tick,
+            self.parts.peers.departures.encoded(),
         )
 
     async def fresh(self) -> str:

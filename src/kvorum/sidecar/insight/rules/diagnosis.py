@@ -9,6 +9,7 @@ from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.rules import backups, certificates, odd, quorum, room, senders
 from kvorum.sidecar.insight.rules.facts import facts
 from kvorum.sidecar.insight.rules.scene import Scene
+from kvorum.sidecar.insight.rules.stopped import explain
 
 
 class Rule(NamedTuple):
@@ -55,6 +56,7 @@ def diagnose(scene: Scene) -> pb.DiagnoseResponse:
         for finding in rule.look(scene):
             finding.rule = rule.name
             found.append(finding)
+    explain(found, scene.members)
     found.sort(key=lambda one: -one.severity)
     return pb.DiagnoseResponse(
         facts=facts(scene),

@@ -1,0 +1,71 @@
+"""Keeps the last words of other members until those members run again.
+
+The server keeps them, and not the sidecar: a member that is stopping cannot wait for a sidecar to
+start, and only the server sees every new connection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from kvorum.common.h2.server.http import (
+    HttpRequest,
+    HttpResponse,
+    method_not_allowed,
+    text_response,
+)
+from kvorum.common.log import get_logger
+from kvorum.common.types import MemberID
+from kvorum.member.ipc.lastwords import LastWords, decode_words
+from kvorum.member.membership import RaftCluster
+
+EXIT_SECONDS: Final = 5.0
+"""A member that is still connected this many seconds after its last words has not stopped."""
+
+lg = get_logger()
+
+
+@dataclass(eq=False, repr=False)
+class Departures:
+    """The latest last words of each member. ``active_since`` is `Transport.active_since`, and
+    ``clock`` returns the event loop's time.
+
+    Withdrawn words are kept, so that they can overrule a member that missed the restart.
+    """
+
+    cluster: RaftCluster
+    active_since: Callable[[MemberID], float | None]
+    clock: Callable[[], float]
+    _heard: dict[MemberID, tuple[LastWords, float]] = field(default_factory=dict)
+
+    def answer(self, request: HttpRequest) -> HttpResponse:
+        """Handle a request of another member."""
+        if request.method != "POST":
+            return method_not_allowed("POST")
+        try:
+            words = decode_words(request.body)
+        except ValueError as error:
+            return text_response(400, f"invalid last words: {error}")
+        member = MemberID(words.member)
+        if member == self.cluster.local or member not in self.cluster.members:
+            return text_response(400, "not the id of another member")
+        self._heard[member] = (words, self.clock())
+        if not words.withdrawn:
+            lg.warn("another member has stopped", member_id=f"{member:x}", error=words.error)
+        return HttpResponse(204, b"", [])
+
+    def look(self) -> None:
+        """Withdraw the words of members that are connected again. Call this periodically."""
+        for member, (words, received) in list(self._heard.items()):
+            since = self.active_since(member)
+            if member not in self.cluster.members:
+                del self._heard[member]
+            elif since is not None and (since > received or self.clock() > received + EXIT_SECONDS):
+                self._heard[member] = (words._replace(withdrawn=True), received)
+
+    def encoded(self) -> list[bytes]:
+        """Return all last words, for the sidecar."""
+        self.look()
+        return [words.encode() for words, _ in self._heard.values()]

@@ -1,0 +1,81 @@
+"""Why a member has stopped, according to its last words, and what to do about it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from shlex import quote
+from typing import Final
+
+from kvorum.common.pb import insightpb as pb
+from kvorum.sidecar.insight.rules.advice import largest_files, machine, replace, start
+
+_WHY: Final = {
+    pb.LastWords.OTHER: "of an error",
+    pb.LastWords.DISK_FULL: "its disk is full",
+    pb.LastWords.DISK_FAILED: "its disk failed",
+    pb.LastWords.DAMAGED: "one of its files is damaged",
+    pb.LastWords.PORT_IN_USE: "another program uses its port",
+    pb.LastWords.CANNOT_LISTEN: "it cannot listen on its address",
+}
+
+
+def explain(findings: Iterable[pb.Finding], members: Sequence[pb.MemberReport]) -> None:
+    """Rewrite the findings about members that are not responding, if they left last words."""
+    stopped = {one.name: one for one in members if one.silence and one.HasField("last_words")}
+    voters = [one for one in members if not one.learner]
+    has_majority = 2 * sum(not one.silence for one in voters) > len(voters)
+    for finding in findings:
+        member = stopped.get(finding.member)
+        if member is None or finding.HasField("ended"):
+            continue
+        if finding.rule not in ("silent", "no-majority"):
+            continue
+        words = member.last_words
+        if finding.rule == "silent":
+            finding.fault = f"{member.name} stopped because {why(words)}."
+            finding.figures = f"Error: {words.error.rstrip('.')}. {what_to_do(words)}"
+            if words.cause == pb.LastWords.DISK_FULL and (largest := largest_files(member)):
+                finding.figures += f" To find the largest files, run `{largest}`."
+            finding.since = words.time
+        finding.command, finding.on = start(member.launch), machine(member)
+        if words.cause == pb.LastWords.DAMAGED:
+            if has_majority:
+                finding.command, finding.on = replace(member), ""
+            else:
+                finding.command = f"kvorumutl verify {quote(words.place)}" if words.place else ""
+
+
+def why(words: pb.LastWords) -> str:
+    """Return the end of a sentence such as "n1 stopped because ..."."""
+    return _WHY.get(words.cause, _WHY[pb.LastWords.OTHER])
+
+
+def what_to_do(words: pb.LastWords) -> str:
+    """Return what must happen before the member can run again. Only root sees ``words.place``."""
+    place = words.place
+    match words.cause:
+        case pb.LastWords.DISK_FULL:
+            return (
+                f"Free space on the disk that holds {place or 'its data'}, or enlarge the disk,"
+                " then start the member again. Do not delete the member's own files."
+            )
+        case pb.LastWords.DISK_FAILED:
+            return (
+                f"Check the disk that holds {place or 'its data'} (see `dmesg`). Start the member"
+                " again if the disk is writable, and replace the member if the disk is broken."
+            )
+        case pb.LastWords.DAMAGED:
+            return (
+                "It could not repair the file with help from other members. If a majority of them"
+                " is running, replace this member. If there are no others, restore a backup."
+            )
+        case pb.LastWords.PORT_IN_USE:
+            port = place.rpartition(":")[2]
+            shown = f" (`ss -ltnp sport = :{port}` shows it)" if port.isdecimal() else ""
+            return f"Stop that program{shown}, then start the member again."
+        case pb.LastWords.CANNOT_LISTEN:
+            return (
+                f"Check that the machine still has {place or 'the address'} (see `ip address`), or"
+                " change the member's settings. Then start it again."
+            )
+    return "Fix the error, then start the member again. Its log has the details."

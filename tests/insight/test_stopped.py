@@ -1,0 +1,60 @@
+"""Which last words count, and what doctor makes of them."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+from scenes import NOW, found, look, member, silent
+
+from kvorum.commands.tools.ctl.lastwords import add_local_words
+from kvorum.common.pb import insightpb as pb
+from kvorum.member.ipc.lastwords import FILE, FILE_SIZE, LastWords, Sender, encode_file
+from kvorum.sidecar.insight.lastwords import assign_last_words
+
+
+def words(time: int = NOW, **fields: Any) -> pb.LastWords:
+    return pb.LastWords(member=3, time=time, error="it broke", **fields)
+
+
+def assigned(first: pb.LastWords, second: pb.LastWords, third: pb.MemberReport) -> int:
+    """Return the time of the words that count for the third member, or 0."""
+    heard = [member("n1", heard_words=[first]), member("n2", heard_words=[second])]
+    assign_last_words([*heard, third])
+    return third.last_words.time
+
+
+def test_the_newest_words_count_unless_the_member_has_run_since() -> None:
+    assert assigned(words(2), words(1, withdrawn=True), silent("n3")) == 2
+    assert not assigned(words(2, withdrawn=True), words(2), silent("n3"))
+    assert not assigned(words(2), words(2), member("n3"))
+
+
+def test_a_web_server_on_the_port_is_not_an_etcd_member() -> None:
+    assert assigned(words(), words(), member("n3", release="etcd", version="")) == NOW
+    assert not assigned(words(), words(), member("n3", release="etcd"))
+
+
+def test_a_damaged_member_is_replaced_only_if_there_is_a_majority() -> None:
+    damaged = silent("n3", last_words=words(cause=pb.LastWords.DAMAGED, place="/my data"))
+    (finding,) = found("silent", member("n1"), member("n2"), damaged)
+    assert finding.fault == "n3 stopped because one of its files is damaged."
+    assert finding.command.startswith("kvorumctl member replace n3")
+    assert found("silent", damaged)[0].command == "kvorumutl verify '/my data'"
+
+
+def test_words_in_a_directory_count_until_its_log_is_written_again(tmp_path: Path) -> None:
+    log = tmp_path / "member" / "0.wal"
+    log.parent.mkdir()
+    log.touch()
+    sender = Sender(3, 1, "n3", [], [], str(log.parent))
+    longest = "\N{FIRE}" * 10_000
+    content = encode_file(sender, LastWords(3, NOW, "DISK_FULL", longest, longest))
+    assert len(content) == FILE_SIZE
+    (tmp_path / FILE).write_bytes(content)
+    for written, counts in ((NOW / 1000, True), (NOW / 1000 + 60, False)):
+        os.utime(log, (written, written))
+        diagnosis = look(member("n1"), member("n2"), silent("n3"))
+        add_local_words(diagnosis, {"ETCD_DATA_DIR": str(tmp_path)})
+        assert ("its disk is full" in diagnosis.findings[0].fault) is counts
