@@ -688,6 +688,15 @@ interface KeyVersion {
   writer?: Writer;
 }
 
+interface LastWords {
+  member?: string;
+  time?: string;
+  cause?: "OTHER" | "DISK_FULL" | "DISK_FAILED" | "DAMAGED" | "PORT_IN_USE" | "CANNOT_LISTEN";
+  error?: string;
+  place?: string;
+  withdrawn?: boolean;
+}
+
 interface Launch {
   by?: "NOT_KNOWN" | "TERMINAL" | "SYSTEMD" | "SYSTEMD_USER" | "DOCKER" | "PODMAN" | "KUBERNETES";
   name?: string;
@@ -725,6 +734,8 @@ interface MemberReport {
   client_urls?: (string)[];
   state?: "SILENT" | "LEADER" | "FOLLOWER" | "LEARNER" | "CANDIDATE";
   silence?: string;
+  last_words?: LastWords;
+  heard_words?: (LastWords)[];
   last_heard?: string;
   version?: string;
   release?: string;
