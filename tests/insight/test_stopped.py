@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from scenes import NOW, found, look, member, silent
+from insight.scenes import NOW, found, look, member, silent
 
 from kvorum.commands.tools.ctl.lastwords import add_local_words
 from kvorum.common.pb import insightpb as pb

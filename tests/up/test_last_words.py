@@ -51,7 +51,7 @@ def test_a_full_disk_then_a_lost_port_then_a_kill(machines: Machines, disk: Path
     filler, written = fill(disk), []
     with first.client() as client, suppress(Error):
         for number in range(1000):
-            client.put(f"k{number}", "x" * 20_000, timeout=2)
+            client.put(f"k{number}", "x" * 20_000)
             written.append(f"k{number}")
     assert first.process is not None
     assert ended(first.process, SECONDS) == 1
@@ -71,7 +71,8 @@ def test_a_full_disk_then_a_lost_port_then_a_kill(machines: Machines, disk: Path
         said = until_doctor_says(machine, "stopped because another program uses its port")
         assert f"sport = :{int(port) + 1}" in said
 
-    first.up()
+    first.begin()
+    first.line_with("is ready")
     # A second process fails, but must not speak for the running member.
     twin = machines("twin")
     twin.home, twin.address = first.home, first.address
