@@ -13,6 +13,7 @@ from typing import Final
 import uvloop
 
 from kvorum.commands.cli import process
+from kvorum.commands.up.home import home_with
 from kvorum.common import log
 from kvorum.common.config import ServerConfig
 from kvorum.common.config.server import cluster_of_one
@@ -84,7 +85,9 @@ async def _serve(config: ServerConfig, farewell: Farewell) -> signal.Signals | N
         farewell.reserve(member.server.state.cluster)
         process.notify_init_daemon()
         died = asyncio.ensure_future(member.wait_fatal())
+        listing = loop.create_task(_list_members(config, member))
         await asyncio.wait((signals, died), return_when=asyncio.FIRST_COMPLETED)
+        listing.cancel()
         if signals.done():
             died.cancel()
             number = signals.result()
@@ -101,6 +104,16 @@ async def _serve(config: ServerConfig, farewell: Farewell) -> signal.Signals | N
         await _stop(member)
         if isinstance(cause, MemberRemoved):
             return None
+
+
+async def _list_members(config: ServerConfig, member: Member) -> None:
+    """If ``kvorum up`` created this member, keep the list of members in its directory current."""
+    home = home_with(config.data_dir)
+    if home is not None:
+        from kvorum.commands.up.attending import list_members
+
+        server = member.server
+        await list_members(home, server.state.cluster, server.consensus.raft.id)
 
 
 async def _started(config: ServerConfig) -> Member | None:

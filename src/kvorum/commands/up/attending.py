@@ -4,9 +4,10 @@ certificate, admit machines with a token, and delete old tokens."""
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, NoReturn
@@ -15,7 +16,7 @@ from kvorum.client.data import Member
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
 from kvorum.commands.up.certificates import certify, config_of, renew_if_due
 from kvorum.commands.up.errors import Trouble
-from kvorum.commands.up.home import Home, write
+from kvorum.commands.up.home import Home
 from kvorum.commands.up.invitations import KEYS, Requests, admit_new, invite, remove_old
 from kvorum.commands.up.replacing import PAUSE, Say, promote, remove_replaced
 from kvorum.common.config import ServerConfig
@@ -23,6 +24,7 @@ from kvorum.common.log import get_logger
 
 if TYPE_CHECKING:
     from kvorum.client import Client
+    from kvorum.member.membership import RaftCluster
 
 _LOOK_SECONDS: Final = 600.0
 """The interval between two calls of `look_after`."""
@@ -31,6 +33,8 @@ _ADMIT_SECONDS: Final = 1.0
 _CHECK_SECONDS: Final = 0.25
 """The minimum interval between two checks for requests to join. Anyone who can write all keys can
 trigger these checks, and must not slow down the member."""
+_LIST_SECONDS: Final = 0.5
+"""The interval between two checks whether the members have changed."""
 _RETRY_SECONDS: Final = 10.0
 _PATIENCE: Final = 10.0
 """Seconds of waiting after which a message explains the reason."""
@@ -147,9 +151,9 @@ def welcome(home: Home, say: Say, *, invites: bool) -> None:
             promote(client, own.id)
             say(f"{own.name} has copied all data and can now vote.")
         remove_replaced(client, own.id, say)
+        others = _urls(one.client_urls for one in client.cluster.members() if one.id != own.id)
     own_access = access._replace(endpoints=_own_url(config))
-    if own_access != access:
-        write(home.access_file, own_access.text())
+    home.update_access(endpoints=own_access.endpoints, members=others)
     with own_access.client() as client:
         # This asks the member itself, which refuses until it knows that it can vote.
         _started(client, config, say)
@@ -158,6 +162,25 @@ def welcome(home: Home, say: Say, *, invites: bool) -> None:
         if invites:
             token = invite(home, client)
             say(f"To add a machine, run this on it within an hour: kvorum up --join {token}")
+
+
+async def list_members(home: Home, cluster: RaftCluster, own: int) -> NoReturn:
+    """Keep the other members' URLs in ``kvorumctl.env`` up to date, so that ``doctor`` finds them
+    when this member is down. Run this on the member's event loop."""
+    listed = ""
+    while True:
+        urls = _urls(one.client_urls for one in cluster.sorted() if one.id != own)
+        if urls != listed:
+            listed = urls
+            try:
+                await asyncio.to_thread(home.update_access, members=urls)
+            except OSError as error:
+                lg.warn("cannot update the list of members", path=home.access_file, error=error)
+        await asyncio.sleep(_LIST_SECONDS)
+
+
+def _urls(members: Iterable[Iterable[str]]) -> str:
+    return ",".join(sorted(url for urls in members for url in urls))
 
 
 def _own_url(config: ServerConfig) -> str:

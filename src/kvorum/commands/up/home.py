@@ -4,6 +4,7 @@ them."""
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -16,7 +17,11 @@ if TYPE_CHECKING:
 
 VARIABLE: Final = "KVORUM_DIR"
 """The environment variable that sets the directory for ``kvorum up`` and ``kvorumctl``."""
+MEMBERS: Final = "KVORUM_MEMBERS"
+"""The variable in ``kvorumctl.env`` that lists the other members for ``kvorumctl doctor``. They are
+not among the endpoints, because commands such as ``defrag`` would then run on all of them."""
 SHARED: Final = "/var/lib/kvorum"
+_UPDATING: Final = threading.Lock()
 
 
 class ClusterAccess(NamedTuple):
@@ -29,11 +34,11 @@ class ClusterAccess(NamedTuple):
     password: str
     cacert: str = ""
     """The path of the CA's certificate; empty without TLS."""
+    members: str = ""
+    """The client URLs of the other members, separated by commas."""
 
     def text(self) -> str:
-        return "".join(
-            f"ETCDCTL_{name.upper()}={value}\n" for name, value in self._asdict().items()
-        )
+        return "".join(f"{_variable(name)}={value}\n" for name, value in self._asdict().items())
 
     def client(self) -> Client:
         from kvorum.client import Client
@@ -47,6 +52,10 @@ class ClusterAccess(NamedTuple):
         from kvorum.client import Client
 
         return Client(urls, cacert=self.cacert or None)
+
+
+def _variable(field: str) -> str:
+    return MEMBERS if field == "members" else f"ETCDCTL_{field.upper()}"
 
 
 class Home:
@@ -90,13 +99,23 @@ class Home:
     def access(self) -> ClusterAccess | None:
         """Return the cluster's credentials; None if they are missing or this user cannot read
         them."""
-        found = read_variables(self.access_file)
+        found = {MEMBERS: "", **read_variables(self.access_file)}
         try:
-            return ClusterAccess(
-                *(found[f"ETCDCTL_{name.upper()}"] for name in ClusterAccess._fields)
-            )
+            return ClusterAccess(*(found[_variable(name)] for name in ClusterAccess._fields))
         except KeyError:
             return None
+
+    def update_access(self, **changes: str) -> None:
+        """Change fields of `ClusterAccess` in its file, and keep all other lines. Raises
+        OSError."""
+        new = {_variable(name): value for name, value in changes.items()}
+        with _UPDATING:
+            found = read_variables(self.access_file)
+            if found and found | new != found:
+                lines = read(self.access_file).splitlines()
+                lines = [line for line in lines if line.partition("=")[0] not in new]
+                lines += [f"{name}={value}" for name, value in new.items()]
+                write(self.access_file, "".join(f"{line}\n" for line in lines))
 
 
 def write(path: str, content: str) -> None:

@@ -37,6 +37,11 @@ class DiskFacts:
         self._looking: asyncio.Future[None] | None = None
         self._read: dict[tuple[str, str], tuple[tuple[int, ...], pb.Certificate | None]] = {}
 
+    @property
+    def lacks_certificates(self) -> bool:
+        """Whether the member uses certificate files that have not been read yet, or are invalid."""
+        return len(self.certificates) < len(list(_files(self._config)))
+
     async def look(self) -> None:
         """Update the values, if the disk responds in time."""
         # `wait_for` would cancel the update. This way it continues, and the next request has its

@@ -268,10 +268,16 @@ class MemberReport(_message.Message):
     LEARNER_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
     REPAIRED_FIELD_NUMBER: _builtins.int
+    LINKS_FIELD_NUMBER: _builtins.int
+    SECONDHAND_FIELD_NUMBER: _builtins.int
+    LOG_TERM_FIELD_NUMBER: _builtins.int
+    LOG_INDEX_FIELD_NUMBER: _builtins.int
+    CONFIRMED_FIELD_NUMBER: _builtins.int
+    CLUSTER_ALARMS_FIELD_NUMBER: _builtins.int
+    CERTIFICATES_UNKNOWN_FIELD_NUMBER: _builtins.int
     LAUNCH_FIELD_NUMBER: _builtins.int
     PEER_URLS_FIELD_NUMBER: _builtins.int
     COMPACTED_FIELD_NUMBER: _builtins.int
-    CORRUPT_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     name: _builtins.str
     state: Global___MemberReport.State.ValueType
@@ -312,6 +318,15 @@ class MemberReport(_message.Message):
     """also known if it did not respond"""
     repaired: _builtins.int
     """damaged records that were replaced with copies from other members"""
+    secondhand: _builtins.bool
+    """it is running, but this report was made by another member"""
+    log_term: _builtins.int
+    """of the last entry in its log"""
+    log_index: _builtins.int
+    confirmed: _builtins.bool
+    """for etcd members: whether a majority has just confirmed a read"""
+    certificates_unknown: _builtins.bool
+    """it has certificate files that it has not been able to read"""
     compacted: _builtins.int
     """the revision of the last compaction"""
     @_builtins.property
@@ -337,15 +352,19 @@ class MemberReport(_message.Message):
     @_builtins.property
     def backup(self) -> Global___BackupReport: ...
     @_builtins.property
+    def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___Link]:
+        """its view of each other member"""
+
+    @_builtins.property
+    def cluster_alarms(self) -> _containers.RepeatedCompositeFieldContainer[Global___Alarm]:
+        """all alarms that it knows, including those of removed members"""
+
+    @_builtins.property
     def launch(self) -> Global___Launch:
         """also known if it did not respond, from when it last did"""
 
     @_builtins.property
     def peer_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def corrupt(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """all IDs with a CORRUPT alarm, also of removed members; 0 means any member"""
-
     def __init__(
         self,
         *,
@@ -383,14 +402,20 @@ class MemberReport(_message.Message):
         learner: _builtins.bool = ...,
         backup: Global___BackupReport | None = ...,
         repaired: _builtins.int = ...,
+        links: _abc.Iterable[Global___Link] | None = ...,
+        secondhand: _builtins.bool = ...,
+        log_term: _builtins.int = ...,
+        log_index: _builtins.int = ...,
+        confirmed: _builtins.bool | None = ...,
+        cluster_alarms: _abc.Iterable[Global___Alarm] | None = ...,
+        certificates_unknown: _builtins.bool = ...,
         launch: Global___Launch | None = ...,
         peer_urls: _abc.Iterable[_builtins.str] | None = ...,
         compacted: _builtins.int = ...,
-        corrupt: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "clock_offset", b"clock_offset", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "memory", b"memory", "quota", b"quota", "started", b"started", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "clock_offset", b"clock_offset", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "memory", b"memory", "quota", b"quota", "started", b"started", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "alarms", b"alarms", "applied", b"applied", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "committed", b"committed", "compacted", b"compacted", "corrupt", b"corrupt", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "heard_words", b"heard_words", "id", b"id", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "leader", b"leader", "learner", b"learner", "memory", b"memory", "name", b"name", "peer_urls", b"peer_urls", "quota", b"quota", "release", b"release", "repaired", b"repaired", "silence", b"silence", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "alarms", b"alarms", "applied", b"applied", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "certificates_unknown", b"certificates_unknown", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "cluster_alarms", b"cluster_alarms", "committed", b"committed", "compacted", b"compacted", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "heard_words", b"heard_words", "id", b"id", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "leader", b"leader", "learner", b"learner", "links", b"links", "log_index", b"log_index", "log_term", b"log_term", "memory", b"memory", "name", b"name", "peer_urls", b"peer_urls", "quota", b"quota", "release", b"release", "repaired", b"repaired", "secondhand", b"secondhand", "silence", b"silence", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__backup: _TypeAlias = _typing.Literal["backup"]  # noqa: Y015
     _WhichOneofArgType__backup: _TypeAlias = _typing.Literal["_backup", b"_backup"]  # noqa: Y015
@@ -402,6 +427,8 @@ class MemberReport(_message.Message):
     _WhichOneofArgType__calls: _TypeAlias = _typing.Literal["_calls", b"_calls"]  # noqa: Y015
     _WhichOneofReturnType__clock_offset: _TypeAlias = _typing.Literal["clock_offset"]  # noqa: Y015
     _WhichOneofArgType__clock_offset: _TypeAlias = _typing.Literal["_clock_offset", b"_clock_offset"]  # noqa: Y015
+    _WhichOneofReturnType__confirmed: _TypeAlias = _typing.Literal["confirmed"]  # noqa: Y015
+    _WhichOneofArgType__confirmed: _TypeAlias = _typing.Literal["_confirmed", b"_confirmed"]  # noqa: Y015
     _WhichOneofReturnType__cpu: _TypeAlias = _typing.Literal["cpu"]  # noqa: Y015
     _WhichOneofArgType__cpu: _TypeAlias = _typing.Literal["_cpu", b"_cpu"]  # noqa: Y015
     _WhichOneofReturnType__db_size: _TypeAlias = _typing.Literal["db_size"]  # noqa: Y015
@@ -437,6 +464,8 @@ class MemberReport(_message.Message):
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__clock_offset) -> _WhichOneofReturnType__clock_offset | None: ...
     @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__confirmed) -> _WhichOneofReturnType__confirmed | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__cpu) -> _WhichOneofReturnType__cpu | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__db_size) -> _WhichOneofReturnType__db_size | None: ...
@@ -462,6 +491,77 @@ class MemberReport(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__sync_p99) -> _WhichOneofReturnType__sync_p99 | None: ...
 
 Global___MemberReport: _TypeAlias = MemberReport  # noqa: Y015
+
+@_typing.final
+class Link(_message.Message):
+    """What a member knows about its connection to another member."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBER_FIELD_NUMBER: _builtins.int
+    URL_FIELD_NUMBER: _builtins.int
+    REACHED_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    CONNECTED_FIELD_NUMBER: _builtins.int
+    QUIET_FIELD_NUMBER: _builtins.int
+    LIVE_FIELD_NUMBER: _builtins.int
+    member: _builtins.int
+    """the other member"""
+    url: _builtins.str
+    """its peer URL"""
+    reached: _builtins.bool
+    """it has just responded to a request at that URL"""
+    error: _builtins.str
+    """why it has not; empty if the request did not show anything"""
+    connected: _builtins.bool
+    """Raft has a connection to it, whichever side has opened it"""
+    quiet: _builtins.float
+    """seconds since the last heartbeat, append or response to either"""
+    live: _builtins.bool
+    """such messages are arriving now. Followers do not send them to each other"""
+    def __init__(
+        self,
+        *,
+        member: _builtins.int = ...,
+        url: _builtins.str = ...,
+        reached: _builtins.bool = ...,
+        error: _builtins.str = ...,
+        connected: _builtins.bool = ...,
+        quiet: _builtins.float | None = ...,
+        live: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_quiet", b"_quiet", "quiet", b"quiet"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_quiet", b"_quiet", "connected", b"connected", "error", b"error", "live", b"live", "member", b"member", "quiet", b"quiet", "reached", b"reached", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__quiet: _TypeAlias = _typing.Literal["quiet"]  # noqa: Y015
+    _WhichOneofArgType__quiet: _TypeAlias = _typing.Literal["_quiet", b"_quiet"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__quiet) -> _WhichOneofReturnType__quiet | None: ...
+
+Global___Link: _TypeAlias = Link  # noqa: Y015
+
+@_typing.final
+class Alarm(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MEMBER_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    member: _builtins.int
+    name: _builtins.str
+    """"NOSPACE" """
+    def __init__(
+        self,
+        *,
+        member: _builtins.int = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["member", b"member", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Alarm: _TypeAlias = Alarm  # noqa: Y015
 
 @_typing.final
 class BackupReport(_message.Message):

@@ -159,3 +159,8 @@ class Status(NamedTuple):
     """Seconds for which the log's disk has not responded."""
     last_words: list[bytes]
     """The encoded last words of other members."""
+    last_entry: tuple[int, int]
+    """The term and the index of the last entry in the log."""
+    contacts: dict[MemberID, tuple[bool, float]]
+    """For each member: whether there is a connection to it, and the seconds since it last acted as
+    this member's leader or follower. These are negative if it never has."""

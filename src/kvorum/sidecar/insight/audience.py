@@ -47,14 +47,17 @@ FIELDS: Final[Mapping[str, _Seen]] = {
     "insightpb.Silence": _Seen("member name reason"),
     "insightpb.MembersResponse": _Seen("header members"),
     "insightpb.MemberReport": _Seen(
-        "launch peer_urls compacted corrupt "
+        "launch peer_urls compacted "
         "id name client_urls state silence last_heard version release started committed applied"
         " last_words heard_words"
         " behind sync_p50 sync_p99 sync_history clock_offset db_size db_size_in_use quota disk_free"
         " disk_size certificates calls call_p99 alarms memory cpu term leader learner backup"
         " repaired"
+        " links secondhand log_term log_index confirmed cluster_alarms certificates_unknown"
     ),
     "insightpb.Launch": _Seen("by name namespace has_tokens member", root="command pid data_dir"),
+    "insightpb.Link": _Seen("member url reached error connected quiet live"),
+    "insightpb.Alarm": _Seen("member name"),
     "insightpb.BackupReport": _Seen(
         "member name taking rank newest full tested waiting encrypted",
         root="archive signing_key",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from typing import Any, Final
 
 from google.protobuf.message import Message
@@ -25,6 +24,15 @@ MINUTE: Final = 60
 HOUR: Final = 3600
 _AFTER_ALL: Final = {"slow-disk": "The disks are fast again."}
 """The texts for resolved findings that were about all members, and so name none."""
+STATISTICS_PATIENCE: Final = 0.3
+"""Seconds for which a diagnosis waits for statistics after the members have reported."""
+USABLE: Final = 30.0
+"""Seconds for which earlier statistics are used if the new ones are late."""
+_STATISTICS: Final[dict[str, tuple[str, Message]]] = {
+    "traffic": ("Traffic", pb.TrafficRequest(range=MINUTE)),
+    "usual": ("Traffic", pb.TrafficRequest(range=HOUR, limit=100, average=True)),
+    "space": ("Space", pb.SpaceRequest(by_growth=True)),
+}
 
 
 class DiagnoseQuestion(Question):
@@ -38,6 +46,8 @@ class DiagnoseQuestion(Question):
         self._scene = Shared(self.known.loop, self._look)
         self._whole = Shared(self.known.loop, self._diagnose)
         self._state: tuple[object, ...] = ()
+        self._gathering: asyncio.Task[None] | None = None
+        self._statistics: dict[str, tuple[float, Any]] = {}
         self._course = Course()
         self._shown_course = Course()
 
@@ -59,19 +69,29 @@ class DiagnoseQuestion(Question):
         return _diagnosed(await self._scene.get(), self._course)
 
     async def _look(self) -> Scene:
-        members, traffic, usual, space = await asyncio.gather(
-            self._members(),
-            self._ask("Traffic", pb.TrafficRequest(range=MINUTE)),
-            self._ask("Traffic", pb.TrafficRequest(range=HOUR, limit=100, average=True)),
-            self._ask("Space", pb.SpaceRequest(by_growth=True)),
-        )
+        """Return the scene as soon as the members have reported. Statistics take longest when the
+        cluster is busy, and the verdict must not wait for them."""
+        loop = self.known.loop
+        asked = loop.create_task(self.insight.ask("Members", pb.MembersRequest()))
+        if self._gathering is None or self._gathering.done():
+            self._gathering = loop.create_task(self._gather())
+        members: pb.MembersResponse = await asked
+        await asyncio.wait((self._gathering,), timeout=STATISTICS_PATIENCE)
         now = round(self.known.unix_time() * 1000)
         revision = (await self.known.status()).revision
-        return Scene(members, now, revision, traffic, usual, space)
+        known = self._statistics
+        traffic, usual, space = (
+            known[name][1] if name in known and loop.time() - known[name][0] < USABLE else None
+            for name in _STATISTICS
+        )
+        return Scene(members.members, now, revision, traffic, usual, space)
 
-    async def _members(self) -> Sequence[pb.MemberReport]:
-        found: pb.MembersResponse = await self.insight.ask("Members", pb.MembersRequest())
-        return found.members
+    async def _gather(self) -> None:
+        async def keep(name: str) -> None:
+            found = await self._ask(*_STATISTICS[name])
+            self._statistics[name] = self.known.loop.time(), found
+
+        await asyncio.gather(*map(keep, _STATISTICS))
 
     async def _ask(self, method: str, request: Message) -> Any:
         """Return the response of another method, or None if it fails. The diagnosis then uses only

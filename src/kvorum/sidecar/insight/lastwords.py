@@ -30,10 +30,6 @@ def assign_last_words(reports: Sequence[pb.MemberReport]) -> None:
         words = newest.get(report.id)
         if words is None or words.withdrawn:
             continue
-        # A web server that has taken the member's port responds with 404, just like etcd.
-        if report.release == "etcd" and not report.version:
-            report.release, report.state = "", pb.MemberReport.SILENT
-            report.silence = "another program responds on its port"
         if report.silence:
             report.last_words.CopyFrom(words)
     for report in reports:

@@ -14,16 +14,21 @@ from kvorum.member.alarm import alarm_name
 from kvorum.member.ipc.lastwords import decode_words
 from kvorum.member.ipc.observed import Status
 from kvorum.member.membership import ClusterMember
+from kvorum.sidecar.insight.insight import Insight
 from kvorum.sidecar.insight.lastwords import as_message, assign_last_words
 from kvorum.sidecar.insight.others import OF_ETCD, PATIENCE, Heard
 from kvorum.sidecar.insight.questions import Question
 from kvorum.sidecar.insight.rules.advice import NEVER_STARTED
+from kvorum.sidecar.insight.rules.scene import settled
 from kvorum.sidecar.insight.traffic_past import quantile
 from kvorum.version import ETCD_VERSION, VERSION
 
 RELEASE: Final = f"kvorum {VERSION}"
 RECENT: Final = 20.0
 """Seconds. Older calls are not included in the current latency."""
+LATELY: Final = 0.8
+"""Seconds without a heartbeat, or a response to one, after which a link no longer counts as live.
+It is less than `PATIENCE`, so a member that froze before a probe is not live after it."""
 
 
 class MembersQuestion(Question):
@@ -34,21 +39,54 @@ class MembersQuestion(Question):
     request = pb.MembersRequest
     for_others = True
 
-    async def here(self, request: pb.MembersRequest) -> pb.MembersResponse:
-        return (await self._here(request))[0]
+    def __init__(self, insight: Insight) -> None:
+        super().__init__(insight)
+        self._probes: dict[MemberID, asyncio.Task[Heard]] = {}
 
-    async def _here(self, request: pb.MembersRequest) -> tuple[pb.MembersResponse, Status]:
+    def _probe(self, other: ClusterMember) -> asyncio.Future[Heard]:
+        """Return the result of a probe of another member. Concurrent requests share one."""
+        probe = self._probes.get(other.id)
+        if probe is None:
+            probe = self.known.loop.create_task(self.insight.others.probe(other))
+            self._probes[other.id] = probe
+            probe.add_done_callback(lambda _: self._probes.pop(other.id))
+        return asyncio.shield(probe)
+
+    async def here(self, request: pb.MembersRequest) -> pb.MembersResponse:
+        self.insight.disk.begin()
+        probes = await asyncio.gather(*map(self._probe, self.known.others()))
+        report, _ = await self._report(probes)
+        if request.HasField("clock"):
+            report.clock_offset = self.known.unix_time() - request.clock
+        return pb.MembersResponse(members=[report])
+
+    async def _report(self, probes: Sequence[Heard]) -> tuple[pb.MemberReport, Status]:
         disk = self.insight.disk
         await disk.look()
         status = await self.known.status()
         report = pb.MemberReport(
-            release=RELEASE, version=ETCD_VERSION, certificates=disk.certificates
+            release=RELEASE,
+            version=ETCD_VERSION,
+            certificates=disk.certificates,
+            certificates_unknown=disk.lacks_certificates,
+            links=[self._link(probe, status) for probe in probes],
         )
         self._describe(report, status)
         self._measure(report, status)
-        if request.HasField("clock"):
-            report.clock_offset = self.known.unix_time() - request.clock
-        return pb.MembersResponse(members=[report]), status
+        return report, status
+
+    def _link(self, probe: Heard, status: Status) -> pb.Link:
+        other = probe.member
+        connected, quiet = status.contacts.get(other.id, (False, -1.0))
+        return pb.Link(
+            member=other.id,
+            url=next(iter(other.peer_urls), ""),
+            reached=probe.answer is not None,
+            error=probe.silence,
+            connected=connected,
+            quiet=quiet if quiet >= 0 else None,
+            live=connected and 0 <= quiet <= max(LATELY, 2 * self.known.config.tick),
+        )
 
     def _describe(self, report: pb.MemberReport, status: Status) -> None:
         """Add this member's identity and its role in the cluster."""
@@ -60,11 +98,13 @@ class MembersQuestion(Question):
         if self.insight.launches.own is not None:
             report.launch.CopyFrom(self.insight.launches.own)
         report.compacted = max(0, status.compacted)
-        report.corrupt.extend(of for of, alarm in status.alarms if alarm_name(alarm) == "CORRUPT")
         report.state, report.learner = _state(status, me), me.is_learner
         report.term, report.leader = status.term, status.leader
         report.committed, report.applied = status.committed, status.applied
-        report.alarms.extend(_alarms(me.id, status))
+        report.log_term, report.log_index = status.last_entry
+        for member, alarm in status.alarms:
+            report.cluster_alarms.add(member=member, name=alarm_name(alarm))
+        report.alarms.extend(one.name for one in report.cluster_alarms if one.member == me.id)
         report.heard_words.extend(as_message(decode_words(one)) for one in status.last_words)
         if self.insight.backups is not None:
             report.backup.CopyFrom(self.insight.backups.report(status))
@@ -107,35 +147,15 @@ class MembersQuestion(Question):
     async def answer(self, request: pb.MembersRequest) -> pb.MembersResponse:
         if request.local:
             return await self.here(request)
-        asked = pb.MembersRequest(local=True, clock=self.known.unix_time())
-        others = await self.insight.others.ask(self.method, asked, pb.MembersResponse)
-        status = await self.known.status()
-        foreign = (heard.member for heard in others if heard.silence == OF_ETCD)
-        reports = await asyncio.gather(*(self._ask_etcd(one, status) for one in foreign))
+        self.insight.disk.begin()
+        others = self.known.others()
+        probing = [self._probe(other) for other in others]
+        reports = await asyncio.gather(*map(self._ask, others, probing))
         # This comes last. Otherwise, the others would seem to be behind by the entries that were
         # committed since they responded.
-        here, status = await self._here(pb.MembersRequest())
-        here.members[0].clock_offset = 0.0
-        here.members.extend(reports)
-        others = [one for one in others if one.silence != OF_ETCD]
-        return self._together(here, others, status)
-
-    def _together(
-        self, here: pb.MembersResponse, others: Sequence[Heard], status: Status
-    ) -> pb.MembersResponse:
-        reports = list(here.members)
-        for heard in others:
-            if heard.answer is None:
-                report = self._of(heard.member, status)
-                # Members publish their names when they start.
-                report.silence = heard.silence if heard.member.name else NEVER_STARTED
-                reports.append(report)
-                continue
-            self.insight.pulse.answered(heard.member.id)
-            for report in heard.answer.members:
-                self.insight.launches.note(heard.member, report.launch)
-                report.clock_offset = _least_offset(report.clock_offset, heard.seconds)
-                reports.append(report)
+        here, status = await self._report([probe.result() for probe in probing])
+        here.clock_offset = 0.0
+        reports = settled([here, *reports])
         assign_last_words(reports)
         now = round(self.known.unix_time() * 1000)
         for report in reports:
@@ -145,7 +165,38 @@ class MembersQuestion(Question):
         reports.sort(key=lambda report: (report.name, report.id))
         return pb.MembersResponse(members=reports)
 
-    def _of(self, member: ClusterMember, status: Status) -> pb.MemberReport:
+    async def _ask(self, other: ClusterMember, probe: asyncio.Future[Heard]) -> pb.MemberReport:
+        """Return another member's report, or what this member knows about it if there is none."""
+        clock = self.known.unix_time()
+        heard = await self.insight.others.ask_running(
+            probe,
+            other,
+            self.method,
+            pb.MembersRequest(local=True, clock=clock),
+            answer=pb.MembersResponse,
+        )
+        probed = probe.result()
+        if heard.answer is not None and heard.answer.members:
+            report: pb.MemberReport = heard.answer.members[0]
+            self.insight.launches.note(other, report.launch)
+            report.clock_offset = _least_offset(report.clock_offset, heard.seconds)
+        else:
+            report = self._of(other)
+            if heard.silence == OF_ETCD and not probed.silence:
+                report.release = "etcd"
+                report.version = str((await self._get(other, "/version")).get("etcdserver", ""))
+            elif probed.answer is None:
+                # Members publish their names when they start.
+                report.silence = (probed.silence or heard.silence) if other.name else NEVER_STARTED
+                return report
+            report.secondhand = True
+        self.insight.pulse.answered(other.id)
+        # A probe is quick, so it shows the clock more precisely than a report does.
+        if (theirs := _time_in(probed.answer)) is not None:
+            report.clock_offset = _least_offset(theirs - probed.asked, probed.seconds)
+        return report
+
+    def _of(self, member: ClusterMember) -> pb.MemberReport:
         """Return what this member knows about one that has not responded."""
         heard = self.insight.pulse.last_heard(member.id)
         return pb.MemberReport(
@@ -155,28 +206,8 @@ class MembersQuestion(Question):
             peer_urls=member.peer_urls,
             launch=self.insight.launches.of(member),
             learner=member.is_learner,
-            alarms=_alarms(member.id, status),
             last_heard=None if heard is None else round(heard * 1000),
         )
-
-    async def _ask_etcd(self, member: ClusterMember, status: Status) -> pb.MemberReport:
-        """Read the version and the time of an etcd member, which it serves over HTTP."""
-        report = self._of(member, status)
-        report.release = "etcd"
-        report.state = pb.MemberReport.FOLLOWER
-        if member.is_learner:
-            report.state = pb.MemberReport.LEARNER
-        elif status.leader == member.id:
-            report.state = pb.MemberReport.LEADER
-        versions = await self._get(member, "/version")
-        report.version = str(versions.get("etcdserver", ""))
-        began, asked = self.known.loop.time(), self.known.unix_time()
-        probe = await self._get(member, "/raft/probing")
-        if "Now" in probe:
-            theirs = datetime.fromisoformat(str(probe["Now"])).timestamp()
-            seconds = self.known.loop.time() - began
-            report.clock_offset = _least_offset(theirs - asked, seconds)
-        return report
 
     async def _get(self, member: ClusterMember, path: str) -> dict[str, Any]:
         """Return the JSON object at a path of another member, or an empty one if there is none."""
@@ -189,6 +220,14 @@ class MembersQuestion(Question):
             if isinstance(found, dict):
                 return found
         return {}
+
+
+def _time_in(probed: bytes | None) -> float | None:
+    """Return the Unix time in the response to a probe, or None if there is none."""
+    try:
+        return datetime.fromisoformat(parse_json(probed or b"")["Now"]).timestamp()
+    except (ValueError, TypeError, KeyError):
+        return None
 
 
 def _least_offset(seen: float, seconds: float) -> float:
@@ -207,10 +246,6 @@ def _compare(reports: list[pb.MemberReport], status: Status) -> None:
         has = report.applied or status.matches.get(MemberID(report.id))
         if has:
             report.behind = max(0, committed - has)
-
-
-def _alarms(member: MemberID, status: Status) -> list[str]:
-    return [alarm_name(alarm) for of, alarm in status.alarms if of == member]
 
 
 def _state(status: Status, me: ClusterMember) -> pb.MemberReport.State.ValueType:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import time
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from kvorum.client.errors import Denied, Refused, Unavailable
+from kvorum.client.errors import Denied, Error, Refused, Unavailable
 from kvorum.client.methods import Method
 from kvorum.client.session import Endpoint
 from kvorum.commands.tools.ctl.connection import Connection
@@ -27,6 +28,9 @@ VISIT: Final = Method(f"{_SERVICE}/Visit", pb.VisitResponse, repeatable=True, lo
 
 UNKNOWN_METHOD: Final = "UNIMPLEMENTED"
 """The error code of members that run etcd."""
+_UNREACHABLE: Final = re.compile(r"^cannot connect to \S+: (\[Errno -?\d+\] )?")
+_MUTE: Final = "no response in time"
+"""The client's error message for a server that accepts connections but sends nothing."""
 
 
 def ask_member(
@@ -57,14 +61,21 @@ def _admitted(call: Invocation, connection: Connection, at: Endpoint) -> Connect
         return connection
     request = pb.VisitRequest(name=settings.user, password=settings.password)
     try:
-        visit = Connection(_changed(call, user="")).ask(VISIT, request, at=at)
+        visit = Connection(with_flags(call, user="")).ask(VISIT, request, at=at)
     except Refused:  # a normal login works, or the server runs etcd
         return connection
-    return Connection(_changed(call, **{"user": "", "auth-jwt-token": visit.token}))
+    return Connection(with_flags(call, **{"user": "", "auth-jwt-token": visit.token}))
 
 
-def _changed(call: Invocation, **flags: str) -> Invocation:
+def with_flags(call: Invocation, **flags: Any) -> Invocation:
+    """Return a copy of a command line with other values for some flags."""
     return Invocation(call.path, call.words, {**call.given, **flags}, call.behind)
+
+
+def silence_of(error: Error) -> str:
+    """Return briefly why a server cannot be reached."""
+    why = _UNREACHABLE.sub("", error.message)
+    return "it accepts connections but does not respond" if why == _MUTE else why.lower()
 
 
 def moment(unix_ms: int) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvorum.commands.tools.options import Invocation
-from kvorum.commands.up.home import home_here, read_variables
+from kvorum.commands.up.home import MEMBERS, home_here, read_variables
 
 _SERVERS: Final = frozenset(
     (
@@ -20,6 +20,9 @@ _SERVERS: Final = frozenset(
         "key",
     )
 )
+OTHER_MEMBERS: Final = "other members"
+"""The entry of `Invocation.given` that has the other members' URLs from the file. It is not a flag.
+Only ``doctor`` uses it."""
 _WHO: Final = frozenset(("password", "user"))
 
 
@@ -34,3 +37,4 @@ def add_own_member(call: Invocation, environ: Mapping[str, str]) -> None:
         value = variables.get(f"ETCDCTL_{flag.name.upper()}")
         if value and flag.name not in skipped:
             call.given[flag.name] = flag.read(value)
+    call.given[OTHER_MEMBERS] = [url for url in variables.get(MEMBERS, "").split(",") if url]

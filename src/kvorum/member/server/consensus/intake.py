@@ -30,6 +30,11 @@ members that forwarded them."""
 MAX_CONF_CHANGES: Final = 1_000
 """Number of proposed membership changes that may wait for each other."""
 
+_REPLICATION: Final = frozenset(
+    (MsgType.HEARTBEAT, MsgType.HEARTBEAT_RESP, MsgType.APP, MsgType.APP_RESP)
+)
+"""The messages that show that a leader and its follower work together."""
+
 lg = get_logger(__name__)
 
 
@@ -60,6 +65,8 @@ class Intake:
         self._reaches = reaches
         self._messages: list[Message] = []
         self._foreign: list[Entry] = []
+        self._ticks = 0
+        self._heard_at: dict[MemberID, int] = {}
         self._foreign_ticks = 0
         self._patience = 2 * node.raft.config.election_tick
         self._conf_changes: list[Entry] = []
@@ -93,12 +100,19 @@ class Intake:
             if not accept(message):
                 continue
             heard(message)
+            if message.type in _REPLICATION and message.from_ in raft.tracker.progress:
+                self._heard_at[message.from_] = self._ticks
             # Raft drops proposals while there is no leader. But there may soon be one: this member,
             # or another one to which the proposals can be forwarded.
             if message.type is MsgType.PROP and raft.lead in (raft.id, NONE):
                 self._take_foreign(self.filter.accept_proposed(message))
             else:
                 self.step(message)
+
+    def quiet(self, member: MemberID) -> int:
+        """Return the number of ticks since a member last acted as this member's leader or follower,
+        or -1 if it never has."""
+        return self._ticks - self._heard_at[member] if member in self._heard_at else -1
 
     def step(self, message: Message) -> None:
         """Pass one message to Raft."""
@@ -113,6 +127,7 @@ class Intake:
         """Drop forwarded proposals that have waited for a leader for two election timeouts, because
         the members that sent them may have given up. On the leader, they wait only for the log to
         be written, as they would wait in the log itself."""
+        self._ticks += 1
         self.filter.tick()
         if not self._foreign or self._node.raft.state is StateType.LEADER:
             self._foreign_ticks = 0

@@ -17,7 +17,7 @@ from kvorum.common import log
 from kvorum.common.config import ServerConfig
 from kvorum.common.process import resident_bytes
 from kvorum.common.telemetry import BackupMetrics, Telemetry
-from kvorum.common.types import LeaseID
+from kvorum.common.types import LeaseID, MemberID
 from kvorum.member.ipc.connection import Function
 from kvorum.member.ipc.names import MAX_LABEL, MAX_PREFIX
 from kvorum.member.ipc.peers import reason
@@ -96,7 +96,14 @@ class Questions:
             # The first tick may have come right after the write began, so it does not count.
             max(0, raft.log_waits - 1) * self.config.tick,
             self.parts.peers.departures.encoded(),
+            raft.last_entry,
+            {int(id): self._contact(id) for id in state.cluster.members},
         )
+
+    def _contact(self, member: MemberID) -> tuple[bool, float]:
+        raft = self.parts.consensus.raft
+        connected = raft.transport.active_since(member) is not None
+        return connected, raft.intake.quiet(member) * self.config.tick
 
     async def fresh(self) -> str:
         """Wait until this member is up to date. Return why that is impossible, if it is."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules import backups, certificates, odd, quorum, room, senders
+from kvorum.sidecar.insight.rules import backups, certificates, links, odd, quorum, room, senders
 from kvorum.sidecar.insight.rules.facts import facts
 from kvorum.sidecar.insight.rules.scene import Scene
 from kvorum.sidecar.insight.rules.stopped import explain
@@ -25,14 +25,19 @@ RULES: Final = (
     Rule("no-leader", quorum.no_leader, "The cluster has a leader again."),
     Rule("corrupt", room.corrupt, "The CORRUPT alarm was cleared."),
     Rule("full", room.full, "Writes work again: the database has free space."),
+    Rule("stray-alarm", quorum.stray_alarm, "The leftover alarm was cleared."),
     Rule("slow-disk", odd.slow_disk, "{member}'s disk is fast again."),
     Rule("damaged-disk", odd.damaged_disk, "No more damage has been found since {member} started."),
+    Rule("not-yet-valid", links.too_early, "{member} is no longer affected by a wrong clock."),
+    Rule("cut-off", links.cut_off, "{member} is no longer cut off."),
+    Rule("link", links.broken, "The members can connect to {member} again."),
     Rule("silent", quorum.silent, "{member} is responding again."),
     Rule("behind", odd.behind, "{member} has caught up."),
     Rule("slow-calls", odd.slow_calls, "Requests to {member} are fast again."),
     Rule("flood", senders.flood, "Traffic from {address} is back to normal."),
     Rule("busy", odd.busy, "{member} is no longer at its CPU limit."),
     Rule("low-disk", room.low_disk, "{member}'s disk has enough free space again."),
+    Rule("disk-filling", room.disk_filling, "{member}'s disk is no longer filling up."),
     Rule("nearly-full", room.nearly_full, "The database has enough free space again."),
     Rule("backup-bad", backups.bad, "The newest backup can be restored."),
     Rule("backup-late", backups.late, "Backups are up to date again."),
@@ -47,6 +52,8 @@ RULES: Final = (
 """Findings of equal severity are shown in this order."""
 
 AFTER: Final = {rule.name: rule.after for rule in RULES}
+_REACH: Final = ("no-majority", "no-leader", "not-yet-valid", "cut-off", "link", "silent")
+"""The rules whose findings can turn out to be wrong when another member reports."""
 
 
 def diagnose(scene: Scene) -> pb.DiagnoseResponse:
@@ -63,6 +70,23 @@ def diagnose(scene: Scene) -> pb.DiagnoseResponse:
         findings=[one for one in found if one.severity != pb.LATER],
         next=sorted((one for one in found if one.severity == pb.LATER), key=_first_first),
         checks=len(RULES),
+        members=scene.members,
+    )
+
+
+def revised(earlier: pb.DiagnoseResponse, scene: Scene) -> pb.DiagnoseResponse:
+    """Return a diagnosis with more members' reports than an ``earlier`` one. The scene has no
+    statistics, so the earlier findings are kept, except those about who reaches whom."""
+    new = diagnose(scene)
+    kept = [one for one in earlier.findings if one.rule not in _REACH and not one.ended]
+    known = {(one.rule, one.member) for one in kept}
+    added = [one for one in new.findings if (one.rule, one.member) not in known]
+    return pb.DiagnoseResponse(
+        header=earlier.header,
+        facts=[*new.facts[: pb.Fact.SPACE], *earlier.facts[pb.Fact.SPACE :]],
+        findings=sorted((*added, *kept), key=lambda one: -one.severity),
+        next=earlier.next,
+        checks=new.checks,
         members=scene.members,
     )
 

@@ -7,8 +7,8 @@ from typing import Final
 
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.advice import explain, grow, inviter, machine, remedy
-from kvorum.sidecar.insight.rules.scene import Scene
-from kvorum.sidecar.insight.rules.words import listed, members, number, sentence
+from kvorum.sidecar.insight.rules.scene import Scene, Writes
+from kvorum.sidecar.insight.rules.words import is_or_are, listed, members, number, sentence
 
 LEARNING_SECONDS: Final = 600
 """Seconds after which a learner that has copied all data should have been promoted."""
@@ -16,7 +16,9 @@ LEARNING_SECONDS: Final = 600
 
 def no_majority(scene: Scene) -> Iterator[pb.Finding]:
     """Report that the cluster has lost its majority, and which members to start."""
-    if scene.has_majority or not scene.voters:
+    # A member that is still the leader has had a majority within the last election timeout.
+    is_sure = scene.writes is Writes.REFUSED
+    if scene.has_majority or not scene.voters or (scene.leader and not is_sure):
         return
     missing = [member for member in scene.voters if member.silence]
     needed = scene.majority - len(scene.present)
@@ -26,24 +28,48 @@ def no_majority(scene: Scene) -> Iterator[pb.Finding]:
         who = f"{number(needed)} of {who}"
     # The member that was lost last is the most likely to start again.
     last = max(missing, key=lambda member: member.last_heard)
+    fault = "The cluster has lost its majority, so writes are refused."
+    figures = f"Start {who} again. Writes then resume within seconds."
+    if not is_sure and scene.present:
+        here = listed(member.name for member in scene.present)
+        fault = f"{here} cannot reach {listed(names)}."
+        figures = (
+            f"Either they are down, or {here} {is_or_are(len(scene.present))} cut off while the"
+            f" cluster works. To find out, run kvorumctl doctor on {listed(names, 'or')}."
+        )
+    elif not is_sure:
+        fault = "No member can be reached from this machine."
+        figures = "Either the members are down, or this machine is cut off from them."
     yield pb.Finding(
         severity=pb.FAILING,
-        fault="The cluster has lost its majority, so writes are refused.",
-        figures=f"Start {who} again. Writes then resume within seconds.",
+        fault=fault,
+        figures=figures,
         since=lost_at(scene) or None,
         command=remedy(last, scene.members),
         on=machine(last),
         member=last.name,
         column="state",
     )
-    if scene.present:
-        left = scene.present[0].name
-        lost = f"{listed(names)} {'is' if len(names) == 1 else 'are'}"
-        yield pb.Finding(
-            severity=pb.WARNING,
-            fault=f"Only if {lost} permanently lost, rebuild the cluster from {left}.",
-            figures=f"Start {left} once with --force-new-cluster, then add new members.",
-        )
+    survivors = [member for member in scene.witnesses if not member.learner]
+    if survivors:
+        yield _rebuild(survivors, names)
+
+
+def _rebuild(survivors: list[pb.MemberReport], lost: list[str]) -> pb.Finding:
+    """Describe the last resort. It has no command, because it must not be pasted unread."""
+    # As in an election, the log with the later last entry has everything that the other one has
+    # committed (Raft paper, section 5.4.1).
+    best = max(survivors, key=lambda member: (member.log_term, member.log_index))
+    why = ", which has the most recent log" if len(survivors) > 1 else ""
+    those = "that machine is" if len(lost) == 1 else "those machines are"
+    return pb.Finding(
+        severity=pb.WARNING,
+        fault=f"Only if {listed(lost)} {is_or_are(len(lost))} permanently lost, rebuild the cluster"
+        f" from {best.name}{why}.",
+        figures=f"First confirm that {those} switched off and will stay off, or you will have two"
+        f" clusters with different data. Then stop all members, start {best.name} once with"
+        " --force-new-cluster, and add new members. The latest writes may be lost.",
+    )
 
 
 def lost_at(scene: Scene) -> int:
@@ -55,7 +81,7 @@ def lost_at(scene: Scene) -> int:
 
 def no_leader(scene: Scene) -> Iterator[pb.Finding]:
     """Report that a majority is running but has not elected a leader."""
-    if scene.has_majority and not scene.has_leader:
+    if scene.has_majority and scene.writes is not Writes.WORK and _has_no_leader(scene):
         yield pb.Finding(
             severity=pb.FAILING,
             fault="The cluster has no leader.",
@@ -66,21 +92,59 @@ def no_leader(scene: Scene) -> Iterator[pb.Finding]:
         )
 
 
+def _has_no_leader(scene: Scene) -> bool:
+    """Whether all members that could have a leader say that they have none."""
+    return scene.writes is Writes.REFUSED or len(scene.leaderless) == len(scene.present)
+
+
 def silent(scene: Scene) -> Iterator[pb.Finding]:
-    """Report members that are not responding."""
+    """Report members that are not responding. One member's word is not enough to blame another,
+    unless nobody else is left to ask."""
     for member in scene.silent:
+        if _is_in_doubt(scene, member):
+            continue
         costs = not member.learner and scene.has_majority and not scene.spare
         stops = " If another member fails, writes will stop." if costs else ""
+        fault, doubt = f"{member.name} is not responding.", ""
+        tried = [
+            one.name
+            for one in scene.witnesses
+            if any(link.member == member.id and link.error for link in one.links)
+        ]
+        if len(tried) == 1 < len(scene.answering) and "refused" not in member.silence:
+            fault = f"{member.name} is not responding to {tried[0]}."
+            doubt = " No other member could confirm this, so the network may be at fault."
         yield pb.Finding(
             severity=pb.WARNING,
-            fault=f"{member.name} is not responding.",
-            figures=f"{sentence(member.silence)}{stops}{explain(member, scene.members)}",
+            fault=fault,
+            figures=f"{sentence(member.silence)}{doubt}{stops}{explain(member, scene.members)}",
             since=member.last_heard or None,
             command=remedy(member, scene.members),
             on=machine(member),
             member=member.name,
             column="state",
         )
+
+
+def _is_in_doubt(scene: Scene, member: pb.MemberReport) -> bool:
+    """Whether a silent member may be working with a majority from which the witnesses are cut off.
+    `no_majority` reports that."""
+    is_minority = scene.present and not scene.has_majority and scene.leader is None
+    return bool(is_minority) and scene.writes is Writes.UNKNOWN and "refused" not in member.silence
+
+
+def stray_alarm(scene: Scene) -> Iterator[pb.Finding]:
+    """Report alarms that have outlived their members. `room.corrupt` covers CORRUPT."""
+    for alarm in scene.stray_alarms:
+        # Disarming clears all alarms, including those that are still justified.
+        if alarm.name != "CORRUPT" and not any(member.alarms for member in scene.members):
+            yield pb.Finding(
+                severity=pb.FAILING,
+                fault=f"Writes are refused because of a leftover {alarm.name} alarm.",
+                figures=f"It belongs to member {alarm.member:x}, which was removed.",
+                command="kvorumctl alarm disarm",
+            )
+            return
 
 
 def even(scene: Scene) -> Iterator[pb.Finding]:

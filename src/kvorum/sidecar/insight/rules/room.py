@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from math import inf
 from typing import Final
 
 from kvorum.common.pb import insightpb as pb
@@ -182,6 +183,41 @@ def low_disk(scene: Scene) -> Iterator[pb.Finding]:
         )
 
 
+def first_full_disk(scene: Scene) -> tuple[float, pb.MemberReport] | None:
+    """Return the seconds until the growing database fills a disk, and that disk's member. Return
+    None if it does not grow, or reaches its quota first."""
+    if scene.space is None or scene.space.growth <= 0:
+        return None
+    tight = [
+        member
+        for member in scene.answering
+        if member.disk_size and member.db_size + member.disk_free < (member.quota or inf)
+    ]
+    if not tight:
+        return None
+    # New data goes to free pages before the file grows.
+    room = [(one.disk_free + one.db_size - one.db_size_in_use, one) for one in tight]
+    free, member = min(room, key=lambda found: found[0])
+    return free / scene.space.growth * DAY, member
+
+
+def disk_filling(scene: Scene) -> Iterator[pb.Finding]:
+    """Report the disk that the database will fill within a week, before it reaches its quota."""
+    left, member = first_full_disk(scene) or (WEEK, None)
+    if member is not None and left < WEEK:
+        grows, prefix = growth(scene)
+        yield pb.Finding(
+            severity=pb.FAILING if left < DAY else pb.WARNING,
+            fault=f"The database will fill {member.name}'s disk in {age(left)}.",
+            figures=f"{grows} Only {size(member.disk_free)} is free there. Free some space, or"
+            " enlarge the disk.",
+            link="#/space",
+            member=member.name,
+            column="disk_free",
+            prefix=prefix,
+        )
+
+
 def _below(member: pb.MemberReport, bounds: tuple[float, int]) -> bool:
     share, least = bounds
     return member.disk_free < share * member.disk_size and member.disk_free < least
@@ -190,7 +226,7 @@ def _below(member: pb.MemberReport, bounds: tuple[float, int]) -> bool:
 def corrupt_ids(scene: Scene) -> set[int]:
     """Return the IDs in all CORRUPT alarms. They may belong to removed members, or be 0."""
     named = {member.id for member in scene.alarmed("CORRUPT")}
-    return named.union(*(member.corrupt for member in scene.answering))
+    return named | {alarm.member for alarm in scene.stray_alarms if alarm.name == "CORRUPT"}
 
 
 def corrupt(scene: Scene) -> Iterator[pb.Finding]:

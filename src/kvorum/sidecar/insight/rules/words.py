@@ -21,6 +21,10 @@ def members(count: int) -> str:
     return f"{number(count)} member{'' if count == 1 else 's'}"
 
 
+def is_or_are(count: int) -> str:
+    return "is" if count == 1 else "are"
+
+
 def listed(names: Iterable[str], joined: str = "and") -> str:
     """Join names: ``n1, n2 and n3``."""
     *first, last = names

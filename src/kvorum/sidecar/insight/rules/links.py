@@ -1,0 +1,131 @@
+"""Who reaches whom: members that are running, but cannot connect to each other."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from kvorum.common.pb import insightpb as pb
+from kvorum.sidecar.insight.rules.scene import Scene
+from kvorum.sidecar.insight.rules.words import listed, sentence
+
+_TOO_EARLY: Final = "not yet valid"
+"""Part of OpenSSL's message for a certificate that was issued in the future."""
+
+
+class Break(NamedTuple):
+    """``source`` cannot connect to ``target``."""
+
+    source: pb.MemberReport
+    target: pb.MemberReport
+    link: pb.Link
+
+    @property
+    def ends(self) -> set[str]:
+        return {self.source.name, self.target.name}
+
+
+def _failed(scene: Scene) -> list[Break]:
+    members = {member.id: member for member in scene.members}
+    return [
+        Break(member, members[link.member], link)
+        for member in scene.witnesses
+        for link in member.links
+        if link.error and link.member in members
+    ]
+
+
+def _breaks(scene: Scene) -> list[Break]:
+    """Return the broken links between running members, unless a wrong clock explains them."""
+    failed = _failed(scene)
+    explained = [one.ends for one in failed if _TOO_EARLY in one.link.error]
+    return [one for one in failed if not one.target.silence and one.ends not in explained]
+
+
+def _isolated(scene: Scene) -> list[pb.MemberReport]:
+    """Return the members that have no contact with any other, while the others work together."""
+    breaks = _breaks(scene)
+    return [
+        member
+        for member in scene.detached
+        if not any(link.reached or link.live for link in member.links)
+        and sum(one.source.id == member.id for one in breaks) > 1
+    ]
+
+
+def cut_off(scene: Scene) -> Iterator[pb.Finding]:
+    """Report members that are running, but cannot reach any other."""
+    for member in _isolated(scene):
+        own = [one for one in _breaks(scene) if one.source.id == member.id]
+        yield pb.Finding(
+            severity=pb.WARNING,
+            fault=f"{member.name} is running, but is cut off from the other members.",
+            figures=f"It cannot connect to {listed(one.target.name for one in own)}:"
+            f" {own[0].link.error}. {_check(own)}",
+            link="#/members",
+            member=member.name,
+            column="state",
+        )
+
+
+def broken(scene: Scene) -> Iterator[pb.Finding]:
+    """Report pairs of running members of which one or both cannot connect to the other."""
+    isolated = {member.name for member in _isolated(scene)}
+    breaks = [one for one in _breaks(scene) if not one.ends & isolated]
+    one_way: dict[str, list[Break]] = {}
+    for one in breaks:
+        both = [other for other in breaks if other.ends == one.ends]
+        if len(both) == 1:
+            one_way.setdefault(one.target.name, []).append(one)
+        elif one is both[0]:
+            yield _broken(f"{listed(sorted(one.ends))} cannot connect to each other.", both)
+    for target, found in one_way.items():
+        sources = listed(one.source.name for one in found)
+        yield _broken(f"{sources} cannot connect to {target}, although it is running.", found)
+
+
+def _broken(fault: str, breaks: list[Break]) -> pb.Finding:
+    return pb.Finding(
+        severity=pb.WARNING,
+        fault=fault,
+        figures=f"{sentence(breaks[0].link.error)} {_check(breaks)}",
+        link="#/members",
+        member=breaks[0].target.name,
+        column="state",
+    )
+
+
+def _check(breaks: list[Break]) -> str:
+    """Say where to look for the cause."""
+    if any(word in one.link.error for one in breaks for word in ("certificate", "TLS")):
+        names = sorted({name for one in breaks for name in one.ends})
+        return f"Check the peer certificates and the clocks on {listed(names)}."
+    paths = listed(f"from {one.source.name} to {one.link.url}" for one in breaks)
+    return f"Check the firewalls and routes {paths}."
+
+
+def too_early(scene: Scene) -> Iterator[pb.Finding]:
+    """Report certificates that are not yet valid. Either the machine that has issued one is ahead,
+    or the machine that checks it is behind. These members cannot compare their clocks, because they
+    cannot connect."""
+    early = [one for one in _failed(scene) if _TOO_EARLY in one.link.error]
+    if not early:
+        return
+    first = early[0]
+    # The member that is involved in every failure is the odd one out.
+    odd = sorted(set.intersection(*(one.ends for one in early)) or first.ends)
+    rejects = "rejects" if len({one.source.name for one in early}) == 1 else "reject"
+    sources = listed(sorted({one.source.name for one in early}))
+    targets = sorted({one.target.name for one in early})
+    certificates = "certificate" if len(targets) == 1 else "certificates"
+    for name in odd:
+        yield pb.Finding(
+            severity=pb.WARNING,
+            fault=f"{name}'s clock {'is probably' if len(odd) == 1 else 'may be'} wrong.",
+            figures=f"{sources} {rejects} the {certificates} of {listed(targets)} as not yet valid."
+            + (" Correct the clock, then renew its certificate." if name in targets else ""),
+            command="timedatectl set-ntp true",
+            on=name,
+            member=name,
+            column="clock_offset",
+        )
