@@ -43,6 +43,12 @@ def member(name: str, **fields: Any) -> pb.MemberReport:
     return pb.MemberReport(**(sound | fields))
 
 
+def knowing(alarm: str, *of: int) -> pb.MemberReport:
+    """The leader, which knows of alarms for the members with these IDs."""
+    alarms = [pb.Alarm(member=one, name=alarm) for one in of]
+    return member("n1", log_index=9000, cluster_alarms=alarms)
+
+
 def silent(name: str, why: str = "connection refused", **fields: Any) -> pb.MemberReport:
     number = int(name[1:])
     heard: dict[str, Any] = {"last_heard": NOW - 60_000 * number, "launch": SERVICE}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from insight.scenes import GIB, found, member, silent
+from insight.scenes import GIB, found, knowing, member, silent
 
 from kvorum.commands.tools.ctl.corrupt import check_culprit
 from kvorum.commands.tools.errors import Failure
@@ -82,11 +82,11 @@ def test_no_compaction_is_suggested_twice() -> None:
 @pytest.mark.parametrize(
     ("members", "command"),
     [
-        ((member("n1", corrupt=[9]), TWO, THREE), "kvorumctl alarm disarm"),
-        ((member("n1", corrupt=[9, 0]), TWO, THREE), "kvorumctl endpoint hashkv --cluster"),
-        ((member("n1", corrupt=[3]), silent("n2"), THREE), "systemctl start kvorum"),
-        ((member("n1", corrupt=[3]), TWO, silent("n3")), "kvorumctl member replace n3"),
-        ((member("n1", corrupt=[1]),), ""),
+        ((knowing("CORRUPT", 9), TWO, THREE), "kvorumctl alarm disarm"),
+        ((knowing("CORRUPT", 9, 0), TWO, THREE), "kvorumctl endpoint hashkv --cluster"),
+        ((ONE, silent("n2"), member("n3", alarms=["CORRUPT"])), "systemctl start kvorum"),
+        ((ONE, TWO, silent("n3", alarms=["CORRUPT"])), "kvorumctl member replace n3"),
+        ((member("n1", alarms=["CORRUPT"]),), ""),
     ],
 )
 def test_the_next_step_after_corruption(members: list[pb.MemberReport], command: str) -> None:
@@ -94,7 +94,15 @@ def test_the_next_step_after_corruption(members: list[pb.MemberReport], command:
 
 
 def test_a_full_database_does_not_clear_the_corrupt_alarm() -> None:
-    [finding] = found("full", member("n1", alarms=["NOSPACE"], corrupt=[2]), TWO, THREE)
+    [finding] = found(
+        "full",
+        member(
+            "n1",
+            alarms=["NOSPACE"],
+        ),
+        member("n2", alarms=["CORRUPT"]),
+        THREE,
+    )
     assert not finding.command
 
 

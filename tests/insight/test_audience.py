@@ -75,6 +75,11 @@ class _Disk:
         pb.Certificate(use="server", file=CERTIFICATE, name="hidden-name", ends=NOW // 10),
     )
 
+    lacks_certificates = False
+
+    def begin(self) -> None:
+        pass
+
     async def look(self) -> None:
         pass
 

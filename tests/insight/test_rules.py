@@ -24,7 +24,8 @@ def test_nothing_is_wrong_with_a_cluster_that_is_well() -> None:
 
 
 def test_without_a_majority_it_is_said_whom_to_start() -> None:
-    start, alone = found("no-majority", ONE, silent("n2"), silent("n3", "no route to host"))
+    left = member("n1", leader=0, state=pb.MemberReport.CANDIDATE)
+    start, alone = found("no-majority", left, silent("n2"), silent("n3", "no route to host"))
     assert said(start) == (
         "The cluster has lost its majority, so writes are refused. Start n2 or n3 again. Writes"
         " then resume within seconds."

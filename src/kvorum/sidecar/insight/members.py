@@ -161,6 +161,7 @@ class MembersQuestion(Question):
         for report in reports:
             if not report.silence:
                 report.last_heard = now
+                self.insight.pulse.answered(MemberID(report.id))
         _compare(reports, status)
         reports.sort(key=lambda report: (report.name, report.id))
         return pb.MembersResponse(members=reports)
@@ -190,7 +191,6 @@ class MembersQuestion(Question):
                 report.silence = (probed.silence or heard.silence) if other.name else NEVER_STARTED
                 return report
             report.secondhand = True
-        self.insight.pulse.answered(other.id)
         # A probe is quick, so it shows the clock more precisely than a report does.
         if (theirs := _time_in(probed.answer)) is not None:
             report.clock_offset = _least_offset(theirs - probed.asked, probed.seconds)

@@ -105,8 +105,6 @@ def _describe(report: pb.MemberReport, look: Look) -> None:
     if quota > 0:
         report.quota = quota
     report.compacted = max(0, int(metrics.total("etcd_debugging_mvcc_compact_revision")))
-    alarms = [found for text in status.errors for found in ALARM.findall(text)]
-    report.corrupt.extend(int(member) for member, alarm in alarms if alarm == "CORRUPT")
     report.memory = int(metrics.total("process_resident_memory_bytes"))
     report.started = round(metrics.total("process_start_time_seconds") * 1000)
     report.log_term, report.log_index = status.raftTerm, status.raftIndex
