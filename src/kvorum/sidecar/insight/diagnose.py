@@ -54,7 +54,10 @@ class DiagnoseQuestion(Question):
     async def here(self, request: pb.DiagnoseRequest) -> pb.DiagnoseResponse:
         # After a suggested command has run, suggest the next one, however soon the request comes.
         status = await self.known.status()
-        state = (status.alarms, status.compacted, status.size if status.alarms else 0)
+        # Nor may a verdict outlast the leader or the connections on which it was based.
+        connected = [member for member, (works, _) in status.contacts.items() if works]
+        size = status.size if status.alarms else 0
+        state = (status.alarms, status.compacted, size, status.leader, connected)
         if state != self._state:
             self._state = state
             self._scene.forget()
