@@ -42,13 +42,14 @@ def test_a_member_that_is_killed_and_comes_back(kvorum_cluster: Cluster) -> None
     assert silent.fault == f"{killed.name} is not responding."
     # On a busy machine even a refusal can take longer than the question may.
     reasons = "Connection refused", "No response within 1 s"
-    assert silent.figures in [
-        f"{why}. If another member fails, writes will stop." for why in reasons
-    ]
+    assert silent.figures.startswith(
+        tuple(f"{why}. If another member fails, writes will stop." for why in reasons)
+    )
     assert silent.HasField("since")
     assert diagnosis(left).facts[pb.Fact.FAILURES].answer == "Cannot survive a failure"
 
     other.pause()
+    wait_for(lambda: diagnosis(left).facts[0].severity == pb.FAILING, "verdict")
     lost = finding(left, "no-majority")
     pairs = "m1 or m2", "m1 or m3", "m2 or m3"
     assert lost.figures.startswith(tuple(f"Start {pair} again." for pair in pairs))

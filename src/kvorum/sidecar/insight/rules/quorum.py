@@ -106,6 +106,8 @@ def silent(scene: Scene) -> Iterator[pb.Finding]:
         costs = not member.learner and scene.has_majority and not scene.spare
         stops = " If another member fails, writes will stop." if costs else ""
         fault, doubt = f"{member.name} is not responding.", ""
+        # If nobody responds, only addresses are known, and no member can be replaced.
+        advice = explain(member, scene.members) if scene.answering else ""
         tried = [
             one.name
             for one in scene.witnesses
@@ -117,7 +119,7 @@ def silent(scene: Scene) -> Iterator[pb.Finding]:
         yield pb.Finding(
             severity=pb.WARNING,
             fault=fault,
-            figures=f"{sentence(member.silence)}{doubt}{stops}{explain(member, scene.members)}",
+            figures=f"{sentence(member.silence)}{doubt}{stops}{advice}",
             since=member.last_heard or None,
             command=remedy(member, scene.members),
             on=machine(member),
