@@ -10,7 +10,7 @@ from insight.scenes import NOW, found, look, member, silent
 
 from kvorum.commands.tools.ctl.lastwords import add_local_words
 from kvorum.common.pb import insightpb as pb
-from kvorum.member.ipc.lastwords import FILE, FILE_SIZE, LastWords, Sender, encode_file
+from kvorum.member.ipc.lastwords import FILE, FILE_SIZE, LastWords, Speaker, encode_file
 from kvorum.sidecar.insight.lastwords import assign_last_words
 
 
@@ -48,9 +48,9 @@ def test_words_in_a_directory_count_until_its_log_is_written_again(tmp_path: Pat
     log = tmp_path / "member" / "0.wal"
     log.parent.mkdir()
     log.touch()
-    sender = Sender(3, 1, "n3", [], [], str(log.parent))
+    speaker = Speaker(3, 1, "n3", [], [], str(log.parent))
     longest = "\N{FIRE}" * 10_000
-    content = encode_file(sender, LastWords(3, NOW, "DISK_FULL", longest, longest))
+    content = encode_file(speaker, LastWords(3, NOW, "DISK_FULL", longest, longest))
     assert len(content) == FILE_SIZE
     (tmp_path / FILE).write_bytes(content)
     for written, counts in ((NOW / 1000, True), (NOW / 1000 + 60, False)):

@@ -17,6 +17,7 @@ from support.wait import wait_for
 
 from kvorum.client.errors import Error
 from kvorum.commands.up.home import Home, read
+from kvorum.member.ipc.lastwords import read_file
 
 
 @pytest.fixture
@@ -37,6 +38,11 @@ def fill(disk: Path) -> Path:
     return disk / "filler"
 
 
+def peers_on_file(machine: Machine) -> list[str]:
+    speaker, _ = read_file(machine.home.data)
+    return speaker.peers if speaker else []
+
+
 def until_doctor_says(machine: Machine, text: str) -> str:
     def said() -> str | None:
         return found if text in (found := machine.doctor()) else None
@@ -48,6 +54,8 @@ def test_a_full_disk_then_a_lost_port_then_a_kill(machines: Machines, disk: Path
     first, second, third = machines("n1"), machines("n2"), machines("n3")
     first.home = Home(str(disk / "kvorum"))
     third.up("--join", second.up("--join", first.up()))
+    # The founder had no peers when it started.
+    wait_for(lambda: len(peers_on_file(first)) == 2, "both peers in the file", timeout=SECONDS)
     filler, written = fill(disk), []
     with first.client() as client, suppress(Error):
         for number in range(1000):

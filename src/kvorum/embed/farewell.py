@@ -24,7 +24,7 @@ from kvorum.common.failures import brief
 from kvorum.common.net.dialer import Dialer
 from kvorum.member.api.security import Security
 from kvorum.member.backend import BackendError, CorruptError, DamagedFile
-from kvorum.member.ipc.lastwords import FILE, PATH, LastWords, Sender, encode_file, read_file
+from kvorum.member.ipc.lastwords import FILE, PATH, LastWords, Speaker, encode_file, read_file
 from kvorum.member.membership import RaftCluster
 from kvorum.member.peer.handshake import CLUSTER_ID
 from kvorum.member.peer.http_client import HttpClient
@@ -33,6 +33,8 @@ from kvorum.member.wal.errors import WALError
 
 PATIENCE: Final = 1.5
 """Seconds to wait for the disk and the other members."""
+REFRESH: Final = 1.0
+"""Seconds between two checks for changes in the list of members."""
 NO_SPACE: Final = 1 << 20
 """A disk with fewer free bytes counts as full. A write that is cut short has no error number."""
 
@@ -53,7 +55,7 @@ class Farewell:
         self._path = Path(config.data_dir, FILE)
         self._file: int | None = None
         self._cluster: RaftCluster | None = None
-        self._sender, self._earlier = read_file(config.data_dir)
+        self._speaker, self._earlier = read_file(config.data_dir)
 
     def withdraw(self) -> None:
         """Withdraw the last words of the previous run. Call this before the member starts."""
@@ -71,6 +73,15 @@ class Farewell:
             with suppress(OSError):
                 self._write(None)
 
+    def refresh(self) -> None:
+        """Update the file if members have joined, moved or left. Call this every `REFRESH`
+        seconds, so that a start that fails after a kill knows whom to notify."""
+        before = self._speaker
+        self._identify()
+        if self._speaker != before and self._file is not None:
+            with suppress(OSError):
+                self._write(None)
+
     def leave(self, error: BaseException) -> LastWords:
         """Store and send the reason why the member stops, and return it."""
         self._identify()
@@ -78,7 +89,7 @@ class Farewell:
         # The messages of unexpected exceptions can be long, or empty.
         known = isinstance(error, StartError | WALError | BackendError | OSError)
         text = (str(error) if known else brief(error)).encode(errors="replace").decode()
-        member = self._sender.member if self._sender else 0
+        member = self._speaker.member if self._speaker else 0
         words = LastWords(member, round(time.time() * 1000), cause, text, place)
         if self._file is not None or self._lock():
             _try_all(lambda: self._write(words, sync=True), lambda: self._send(words))
@@ -87,7 +98,7 @@ class Farewell:
     def _identify(self) -> None:
         config, cluster = self._config, self._cluster
         if cluster is not None:
-            self._sender = Sender(
+            self._speaker = Speaker(
                 cluster.local,
                 cluster.id,
                 config.name,
@@ -120,13 +131,13 @@ class Farewell:
 
     def _write(self, words: LastWords | None, *, sync: bool = False) -> None:
         assert self._file is not None
-        os.pwrite(self._file, encode_file(self._sender, words), 0)
+        os.pwrite(self._file, encode_file(self._speaker, words), 0)
         if sync:
             os.fsync(self._file)
 
     def _send(self, words: LastWords) -> None:
-        if self._sender is not None and self._sender.peers:
-            asyncio.run(_post(self._config, self._sender, words))
+        if self._speaker is not None and self._speaker.peers:
+            asyncio.run(_post(self._config, self._speaker, words))
 
 
 def _try_all(*jobs: Callable[[], None]) -> None:
@@ -144,14 +155,14 @@ def _try_all(*jobs: Callable[[], None]) -> None:
         thread.join(max(0.0, deadline - time.monotonic()))
 
 
-async def _post(config: ServerConfig, sender: Sender, words: LastWords) -> None:
+async def _post(config: ServerConfig, speaker: Speaker, words: LastWords) -> None:
     """Send the words to all other members. etcd members respond with 404, which is ignored."""
-    headers, body = {CLUSTER_ID: f"{sender.cluster:x}"}, words.encode()
+    headers, body = {CLUSTER_ID: f"{speaker.cluster:x}"}, words.encode()
     with closing(Security(config)) as security:
         http = HttpClient(Dialer(security.dialing, source=config.local_address))
         posts = (
             http.request("POST", url, PATH, headers=headers, body=body, timeout=PATIENCE)
-            for url in sender.peers
+            for url in speaker.peers
         )
         await asyncio.gather(*posts, return_exceptions=True)
         await http.close()

@@ -19,7 +19,7 @@ from kvorum.common.config import ServerConfig
 from kvorum.common.config.server import cluster_of_one
 from kvorum.common.net.urls import join
 from kvorum.embed import Member
-from kvorum.embed.farewell import Farewell
+from kvorum.embed.farewell import REFRESH, Farewell
 from kvorum.member.backend import FILE_NAME, BackendError, CorruptError, DamagedFile
 from kvorum.member.ipc.lastwords import LastWords
 from kvorum.member.server.errors import (
@@ -83,6 +83,7 @@ async def _serve(config: ServerConfig, farewell: Farewell) -> signal.Signals | N
         # the file.
         report_crashes(Path(config.snap_dir) / FILE_NAME)
         farewell.reserve(member.server.state.cluster)
+        member.server.tasks.every(REFRESH, farewell.refresh)
         process.notify_init_daemon()
         died = asyncio.ensure_future(member.wait_fatal())
         listing = loop.create_task(_list_members(config, member))

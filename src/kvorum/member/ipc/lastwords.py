@@ -14,7 +14,7 @@ from kvorum.common.jsontext import parse_json
 PATH: Final = "/kvorum/last-words"
 """The path to which a member posts its last words."""
 FILE: Final = "member/last-words"
-"""The file in the data directory. It has two lines: a `Sender`, then the `LastWords`, if any."""
+"""The file in the data directory. It has two lines: a `Speaker`, then the `LastWords`, if any."""
 MAX_WORDS: Final = 8192
 """Maximum size of encoded last words, in bytes."""
 MAX_TEXT: Final = 300
@@ -42,8 +42,8 @@ class LastWords(NamedTuple):
         return json.dumps(short._asdict()).encode()
 
 
-class Sender(NamedTuple):
-    """A member's identity as of its last successful start. A start that fails cannot read it from
+class Speaker(NamedTuple):
+    """A member's identity as of its last run. A start that fails cannot read it from
     the database. ``peers`` are the other members' URLs, and ``wal`` is the log's directory."""
 
     member: int
@@ -74,28 +74,28 @@ def _fields(data: bytes, names: tuple[str, ...], types: tuple[type, ...]) -> lis
     return values
 
 
-def encode_file(sender: Sender | None, words: LastWords | None) -> bytes:
+def encode_file(speaker: Speaker | None, words: LastWords | None) -> bytes:
     """Return the `FILE_SIZE` bytes of the file."""
-    first = json.dumps(sender._asdict()).encode() if sender else b""
+    first = json.dumps(speaker._asdict()).encode() if speaker else b""
     lines = (first if len(first) < MAX_WORDS else b"", words.encode() if words else b"")
     return b"\n".join(lines).ljust(FILE_SIZE)
 
 
-def read_file(data_dir: str) -> tuple[Sender | None, LastWords | None]:
+def read_file(data_dir: str) -> tuple[Speaker | None, LastWords | None]:
     """Return the contents of the file. What is missing, unreadable or damaged is None."""
-    sender = words = None
+    speaker = words = None
     with suppress(OSError, ValueError), open(Path(data_dir, FILE), "rb") as file:
         first, _, second = file.read(FILE_SIZE).partition(b"\n")
         with suppress(ValueError):
-            sender = Sender(*_fields(first, Sender._fields, (int, int, str, list, list, str)))
+            speaker = Speaker(*_fields(first, Speaker._fields, (int, int, str, list, list, str)))
         words = decode_words(second.strip())
-    return sender, words
+    return speaker, words
 
 
-def has_run_since(sender: Sender, words: LastWords) -> bool:
+def has_run_since(speaker: Speaker, words: LastWords) -> bool:
     """Whether the log was written after the last words. This happens if etcd has used the
     directory, because it does not clear them."""
-    with suppress(OSError), os.scandir(sender.wal) as files:
+    with suppress(OSError), os.scandir(speaker.wal) as files:
         newest = max((one.stat().st_mtime for one in files if one.name.endswith(".wal")), default=0)
         return newest > words.time / 1000 + LATE_WRITES
     return False

@@ -9,7 +9,7 @@ from typing import Final
 
 from kvorum.commands.up.home import home_here
 from kvorum.common.pb import insightpb as pb
-from kvorum.member.ipc.lastwords import Sender, has_run_since, read_file
+from kvorum.member.ipc.lastwords import Speaker, has_run_since, read_file
 from kvorum.sidecar.insight.lastwords import as_message
 from kvorum.sidecar.insight.launches import read_launches
 from kvorum.sidecar.insight.rules.stopped import explain
@@ -23,11 +23,11 @@ def add_local_words(found: pb.DiagnoseResponse, environ: Mapping[str, str]) -> N
     """Explain why a member is not responding, if its data directory is on this machine."""
     # The most specific directory comes last, so that its words count.
     for data_dir in filter(None, (OF_ETCD, home_here(environ).data, environ.get("ETCD_DATA_DIR"))):
-        sender, words = read_file(data_dir)
-        if sender is None or words is None or has_run_since(sender, words):
+        speaker, words = read_file(data_dir)
+        if speaker is None or words is None or has_run_since(speaker, words):
             continue
         for member in found.members:
-            if member.silence and _is_sender(member, sender):
+            if member.silence and _is_speaker(member, speaker):
                 member.last_words.CopyFrom(as_message(words))
                 own = read_launches(os.path.join(data_dir, "member"))[-1:]
                 if own and not member.HasField("launch"):
@@ -35,9 +35,11 @@ def add_local_words(found: pb.DiagnoseResponse, environ: Mapping[str, str]) -> N
                 explain(found.findings, found.members)
 
 
-def _is_sender(member: pb.MemberReport, sender: Sender) -> bool:
+def _is_speaker(member: pb.MemberReport, speaker: Speaker) -> bool:
     # If no member responds, the diagnosis has no IDs, and uses the endpoints as names.
-    return member.id == sender.member or _address(member.name) in map(_address, sender.client_urls)
+    return member.id == speaker.member or _address(member.name) in map(
+        _address, speaker.client_urls
+    )
 
 
 def _address(url: str) -> tuple[str, str]:
