@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ from support.ports import free_port
 from support.wait import wait_for
 
 from kvorum import Client
+from kvorum.commands.up.home import ClusterAccess
 from kvorum.testing import Cluster
 
 from .twins import QUICK_FLAGS, run_ours
@@ -44,6 +46,7 @@ def test_a_cluster_that_is_well_and_one_that_is_not(kvorum_cluster: Cluster) -> 
 
     killed, other, _ = kvorum_cluster.members
     killed.kill()
+    kvorum_cluster.leader()
     found, code = diagnosed(kvorum_cluster.endpoints)
     assert code == 1
     [silent] = [one for one in found["findings"] if one["rule"] == "silent"]
@@ -53,6 +56,19 @@ def test_a_cluster_that_is_well_and_one_that_is_not(kvorum_cluster: Cluster) -> 
     # What was found is used again for a second.
     lines = wait_for(lambda: failing(kvorum_cluster.endpoints), "fault")
     assert lines[0] == "FAILING  Writes are refused: 1 of 3 members up, 2 needed"
+
+
+def test_the_other_members_are_asked_if_the_local_one_is_frozen(
+    kvorum_cluster: Cluster, tmp_path: Path
+) -> None:
+    leader = kvorum_cluster.leader()
+    frozen, other = (member for member in kvorum_cluster.members if member is not leader)
+    access = ClusterAccess(frozen.url, "", "", members=f"{leader.url},{other.url}")
+    (tmp_path / "kvorumctl.env").write_text(access.text())
+    frozen.pause()
+    done = run_ours(["doctor"], b"", {"KVORUM_DIR": str(tmp_path)})
+    assert done.out.startswith(b"ok       Writes work")
+    assert f"WARNING  {frozen.name} is not responding".encode() in done.out
 
 
 def test_a_user_without_a_majority(kvorum_cluster: Cluster) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Any, Final
 
 from google.protobuf.message import Message
@@ -13,7 +14,7 @@ from kvorum.sidecar.insight.audience import Audience, shown_to
 from kvorum.sidecar.insight.insight import Insight
 from kvorum.sidecar.insight.questions import Question
 from kvorum.sidecar.insight.rules.diagnosis import AFTER, diagnose
-from kvorum.sidecar.insight.rules.scene import Scene
+from kvorum.sidecar.insight.rules.scene import Scene, Writes
 from kvorum.sidecar.insight.shared import Shared
 
 WATCHED: Final = 15_000
@@ -26,6 +27,9 @@ _AFTER_ALL: Final = {"slow-disk": "The disks are fast again."}
 """The texts for resolved findings that were about all members, and so name none."""
 STATISTICS_PATIENCE: Final = 0.3
 """Seconds for which a diagnosis waits for statistics after the members have reported."""
+ELECTION: Final = 2.2
+"""Maximum seconds for which a diagnosis waits for a new leader. By default, an election starts at
+most two seconds after the leader has failed."""
 USABLE: Final = 30.0
 """Seconds for which earlier statistics are used if the new ones are late."""
 _STATISTICS: Final[dict[str, tuple[str, Message]]] = {
@@ -75,10 +79,10 @@ class DiagnoseQuestion(Question):
         """Return the scene as soon as the members have reported. Statistics take longest when the
         cluster is busy, and the verdict must not wait for them."""
         loop = self.known.loop
-        asked = loop.create_task(self.insight.ask("Members", pb.MembersRequest()))
+        asked = loop.create_task(self._members())
         if self._gathering is None or self._gathering.done():
             self._gathering = loop.create_task(self._gather())
-        members: pb.MembersResponse = await asked
+        members = await asked
         await asyncio.wait((self._gathering,), timeout=STATISTICS_PATIENCE)
         now = round(self.known.unix_time() * 1000)
         revision = (await self.known.status()).revision
@@ -87,7 +91,21 @@ class DiagnoseQuestion(Question):
             known[name][1] if name in known and loop.time() - known[name][0] < USABLE else None
             for name in _STATISTICS
         )
-        return Scene(members.members, now, revision, traffic, usual, space)
+        return Scene(members, now, revision, traffic, usual, space)
+
+    async def _members(self) -> Sequence[pb.MemberReport]:
+        """Return the members' reports. During an election, wait for its result, as clients do."""
+        loop = self.known.loop
+        end = loop.time() + ELECTION
+        while True:
+            began = loop.time()
+            found: pb.MembersResponse = await self.insight.ask("Members", pb.MembersRequest())
+            scene = Scene(found.members, 0)
+            is_electing = scene.has_majority and scene.writes is not Writes.WORK
+            # Another round would take as long as this one.
+            if not is_electing or loop.time() + (loop.time() - began) > end:
+                return found.members
+            await asyncio.sleep(ELECTION / 10)
 
     async def _gather(self) -> None:
         async def keep(name: str) -> None:

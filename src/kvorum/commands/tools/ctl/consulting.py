@@ -34,9 +34,9 @@ UNKNOWN: Final = 3
 """The exit code if there is no verdict."""
 SHORT_WAIT: Final = 0.5
 """Seconds to wait for the other members once a diagnosis shows that writes work."""
-LONG_WAIT: Final = 1.3
-"""The same after any other diagnosis, which may come from a member that is cut off. A member needs
-a second to find out that it cannot reach another one."""
+LONG_WAIT: Final = 1.8
+"""Seconds that members get from their request on, if no diagnosis shows that writes work, or if
+they are asked late. A member needs a second to find out that it cannot reach another one."""
 LOGIN_AGAIN: Final = 1.2
 """Seconds without a diagnosis after which the members are asked again, if a login is required. A
 login that went to a leader that has just failed gets no response."""
@@ -86,6 +86,7 @@ class Consultation:
         self._results: SimpleQueue[tuple[str, pb.DiagnoseResponse | Exception]] = SimpleQueue()
         self._pending: list[str] = []
         self._asked: set[str] = set()
+        self._began = time.monotonic()
         self._end: float | None = None
         self.known = [*connection.endpoints, *call.given.get(OTHER_MEMBERS, ())]
 
@@ -147,7 +148,7 @@ class Consultation:
     def _heard(self, opinion: Opinion) -> None:
         self.opinions.append(opinion)
         works = opinion.scene.writes is Writes.WORK
-        end = opinion.arrived + (SHORT_WAIT if works else LONG_WAIT)
+        end = max(opinion.arrived + SHORT_WAIT, 0.0 if works else self._began + LONG_WAIT)
         self._end = min(end, self._end or end)
         if len(self.opinions) > 1 or opinion.endpoint == _OUTSIDE:
             return
@@ -156,7 +157,7 @@ class Consultation:
         if new:
             # A member that is frozen or unreachable must not use up the time.
             self._ask(new, Connection(self._like_this(**{"dial-timeout": SHORT_WAIT})))
-            self._end = opinion.arrived + LONG_WAIT
+            self._end = time.monotonic() + LONG_WAIT
 
     def _like_this(self, **flags: object) -> Invocation:
         """Return the command line with other flags. It includes a password that was typed in."""
