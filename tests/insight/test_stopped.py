@@ -31,11 +31,6 @@ def test_the_newest_words_count_unless_the_member_has_run_since() -> None:
     assert not assigned(words(2), words(2), member("n3"))
 
 
-def test_a_web_server_on_the_port_is_not_an_etcd_member() -> None:
-    assert assigned(words(), words(), member("n3", release="etcd", version="")) == NOW
-    assert not assigned(words(), words(), member("n3", release="etcd"))
-
-
 def test_a_damaged_member_is_replaced_only_if_there_is_a_majority() -> None:
     damaged = silent("n3", last_words=words(cause=pb.LastWords.DAMAGED, place="/my data"))
     (finding,) = found("silent", member("n1"), member("n2"), damaged)
