@@ -106,6 +106,15 @@ def test_how_a_member_ran_survives_a_restart_of_the_others(trio: Trio) -> None:
     assert silent["on"] == "n3"
 
 
+def test_how_to_start_the_only_member(machines: Machines) -> None:
+    only = machines("n1")
+    only.up()
+    wait_for(Path(only.home.data, "member", "launches").exists, "the record of the start")
+    only.stop(signal.SIGKILL)
+    commands = [one.get("command", "") for one in findings(only).values()]
+    assert any(one.endswith(f"kvorum up --data-dir {only.home.folder}") for one in commands)
+
+
 @pytest.mark.parametrize(
     ("before", "flags", "after"),
     [

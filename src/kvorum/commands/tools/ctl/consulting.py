@@ -7,6 +7,7 @@ member responds, the same rules are applied to what is visible from outside.
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -26,6 +27,7 @@ from kvorum.commands.tools.ctl.insights import (
 )
 from kvorum.commands.tools.ctl.own import OTHER_MEMBERS
 from kvorum.commands.tools.options import Invocation
+from kvorum.commands.up.home import home_here
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.diagnosis import diagnose, revised
 from kvorum.sidecar.insight.rules.scene import Scene, Writes, settled
@@ -228,5 +230,17 @@ def nobody(errors: dict[str, Error]) -> Scene:
             report.secondhand = len(errors) == 1 or "no leader" not in error.message
         else:
             report.silence = silence_of(error)
+            report.launch.CopyFrom(_launch_here(endpoint))
         members.append(report)
     return Scene(members, round(time.time() * 1000))
+
+
+def _launch_here(endpoint: str) -> pb.Launch:
+    """Return how the member at an endpoint was last started, if it is this machine's member."""
+    from kvorum.sidecar.insight.launches import read_launches
+
+    home = home_here(os.environ)
+    access = home.access()
+    is_here = access is not None and access.endpoints == endpoint
+    stored = read_launches(os.path.join(home.data, "member")) if is_here else []
+    return stored[-1].launch if stored else pb.Launch()
