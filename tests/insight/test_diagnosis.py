@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from typing import Any
 
 from insight.asking import ask, fill
 from support.embedded import serving, story
@@ -107,3 +108,20 @@ async def test_a_flood(tmp_path: Path) -> None:
             found = [one for one in answer.findings if one.rule == "flood"]
         assert found[0].address == "127.0.0.1"
         assert "Consider a watch." in found[0].figures
+
+
+@story
+async def test_the_verdict_does_not_wait_for_statistics(tmp_path: Path) -> None:
+    async with serving(tmp_path) as (member, _):
+        insight: Any = await insight_of(member)
+        ask, over = insight.ask, asyncio.Event()
+
+        async def busy(method: str, request: object) -> object:
+            if method in ("Traffic", "Space"):
+                await over.wait()
+            return await ask(method, request)
+
+        insight.ask = busy
+        answer = await asyncio.wait_for(ask("Diagnose", pb.DiagnoseRequest()), 10)
+        over.set()
+        assert answer.facts[pb.Fact.WRITES].answer == "Writes work"

@@ -531,6 +531,11 @@ interface HealthListResponseStatusesEntry {
   value?: HealthCheckResponse;
 }
 
+interface Alarm {
+  member?: string;
+  name?: string;
+}
+
 interface BackupReport {
   member?: string;
   name?: string;
@@ -716,6 +721,16 @@ interface Line {
   times?: (Times)[];
 }
 
+interface Link {
+  member?: string;
+  url?: string;
+  reached?: boolean;
+  error?: string;
+  connected?: boolean;
+  quiet?: number;
+  live?: boolean;
+}
+
 interface Load {
   user?: string;
   address?: string;
@@ -763,10 +778,16 @@ interface MemberReport {
   learner?: boolean;
   backup?: BackupReport;
   repaired?: number;
+  links?: (Link)[];
+  secondhand?: boolean;
+  log_term?: string;
+  log_index?: string;
+  confirmed?: boolean;
+  cluster_alarms?: (Alarm)[];
+  certificates_unknown?: boolean;
   launch?: Launch;
   peer_urls?: (string)[];
   compacted?: string;
-  corrupt?: (string)[];
 }
 
 interface MembersRequest {

@@ -74,6 +74,8 @@ def with_flags(call: Invocation, **flags: Any) -> Invocation:
 
 def silence_of(error: Error) -> str:
     """Return briefly why a server cannot be reached."""
+    if error.message.startswith("context deadline exceeded"):
+        return _MUTE
     why = _UNREACHABLE.sub("", error.message)
     return "it accepts connections but does not respond" if why == _MUTE else why.lower()
 
