@@ -14,7 +14,7 @@ from kvorum.sidecar.insight.audience import Audience, shown_to
 from kvorum.sidecar.insight.insight import Insight
 from kvorum.sidecar.insight.questions import Question
 from kvorum.sidecar.insight.rules.diagnosis import AFTER, diagnose
-from kvorum.sidecar.insight.rules.scene import Scene, Writes
+from kvorum.sidecar.insight.rules.scene import Scene, Writability
 from kvorum.sidecar.insight.shared import Shared
 
 WATCHED: Final = 15_000
@@ -101,7 +101,7 @@ class DiagnoseQuestion(Question):
             began = loop.time()
             found: pb.MembersResponse = await self.insight.ask("Members", pb.MembersRequest())
             scene = Scene(found.members, 0)
-            is_electing = scene.has_majority and scene.writes is not Writes.WORK
+            is_electing = scene.has_majority and scene.writes is not Writability.WORK
             # Another round would take as long as this one.
             if not is_electing or loop.time() + (loop.time() - began) > end:
                 return found.members

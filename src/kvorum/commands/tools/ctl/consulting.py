@@ -30,7 +30,7 @@ from kvorum.commands.tools.options import Invocation
 from kvorum.commands.up.home import home_here
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.diagnosis import diagnose, revised
-from kvorum.sidecar.insight.rules.scene import Scene, Writes, settled
+from kvorum.sidecar.insight.rules.scene import Scene, Writability, settled
 
 UNKNOWN: Final = 3
 """The exit code if there is no verdict."""
@@ -46,7 +46,7 @@ WRONG_CLOCK: Final = 30.0
 """Seconds. The times of two diagnoses only show differences between clocks that are this large."""
 _OUTSIDE: Final = ""
 """Takes the place of an endpoint for the view from outside."""
-_RANKS: Final = {Writes.UNKNOWN: 0, Writes.REFUSED: 1, Writes.WORK: 2}
+_RANKS: Final = {Writability.UNKNOWN: 0, Writability.REFUSED: 1, Writability.WORK: 2}
 
 
 class Opinion(NamedTuple):
@@ -136,7 +136,7 @@ class Consultation:
 
     def _is_complete(self, opinion: Opinion) -> bool:
         is_inside = opinion.endpoint != _OUTSIDE
-        return is_inside and not opinion.unheard and opinion.scene.writes is not Writes.UNKNOWN
+        return is_inside and not opinion.unheard and opinion.scene.writes is not Writability.UNKNOWN
 
     def _failed(self, name: str, error: Error) -> None:
         self.errors[name] = error
@@ -149,7 +149,7 @@ class Consultation:
 
     def _heard(self, opinion: Opinion) -> None:
         self.opinions.append(opinion)
-        works = opinion.scene.writes is Writes.WORK
+        works = opinion.scene.writes is Writability.WORK
         end = max(opinion.arrived + SHORT_WAIT, 0.0 if works else self._began + LONG_WAIT)
         self._end = min(end, self._end or end)
         if len(self.opinions) > 1 or opinion.endpoint == _OUTSIDE:

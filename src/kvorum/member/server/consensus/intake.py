@@ -109,6 +109,12 @@ class Intake:
             else:
                 self.step(message)
 
+    @property
+    def last_entry(self) -> tuple[int, int]:
+        """The term and the index of the last entry that the log has accepted."""
+        last = self._node.raft.log.last_id()
+        return int(last.term), int(last.index)
+
     def quiet(self, member: MemberID) -> int:
         """Return the number of ticks since a member last acted as this member's leader or follower,
         or -1 if it never has."""

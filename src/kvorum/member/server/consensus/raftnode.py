@@ -218,12 +218,6 @@ class RaftNode:
         """The number of ticks since the log's disk last completed a write, or 0 if it is idle."""
         return self._silent_ticks if self._writing else 0
 
-    @property
-    def last_entry(self) -> tuple[int, int]:
-        """The term and the index of the last entry in the log."""
-        last = self._node.raft.log.last_id()
-        return int(last.term), int(last.index)
-
     def advance_ticks(self, ticks: int) -> None:
         """Advance several ticks at once. A starting member does this to shorten its first election
         timeout (`cluster.firstticks`)."""

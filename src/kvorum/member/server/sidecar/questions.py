@@ -96,7 +96,7 @@ class Questions:
             # The first tick may have come right after the write began, so it does not count.
             max(0, raft.log_waits - 1) * self.config.tick,
             self.parts.peers.departures.encoded(),
-            raft.last_entry,
+            raft.intake.last_entry,
             {int(id): self._contact(id) for id in state.cluster.members},
         )
 

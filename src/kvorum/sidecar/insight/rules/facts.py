@@ -19,7 +19,7 @@ from kvorum.sidecar.insight.rules.room import (
     fill,
     first_full_disk,
 )
-from kvorum.sidecar.insight.rules.scene import Scene, Writes
+from kvorum.sidecar.insight.rules.scene import Scene, Writability
 from kvorum.sidecar.insight.rules.words import (
     age,
     is_or_are,
@@ -54,7 +54,7 @@ def writes(scene: Scene) -> pb.Fact:
     refused = _refused(scene)
     if refused:
         return pb.Fact(severity=pb.FAILING, answer="Writes are refused", detail=refused)
-    if scene.writes is Writes.UNKNOWN:
+    if scene.writes is Writability.UNKNOWN:
         return _in_doubt(scene)
     syncs = [member.sync_p99 for member in scene.present]
     # A write waits only for the fastest majority. Disks without known syncs count as fast.
@@ -83,12 +83,12 @@ def writes(scene: Scene) -> pb.Fact:
 
 def _refused(scene: Scene) -> str:
     """Return why writes are refused, or an empty string if nothing shows that they are."""
-    if scene.writes is Writes.REFUSED:
+    if scene.writes is Writability.REFUSED:
         if scene.has_majority:
             return "the cluster has no leader"
         return f"{len(scene.present)} of {len(scene.voters)} members up, {scene.majority} needed"
     # The majority may have disarmed an alarm that a member that is cut off still knows.
-    if scene.writes is Writes.UNKNOWN:
+    if scene.writes is Writability.UNKNOWN:
         return ""
     if corrupt := scene.alarmed("CORRUPT"):
         return f"{corrupt[0].name}'s data differs from the other members' data"
@@ -113,7 +113,7 @@ def _in_doubt(scene: Scene) -> pb.Fact:
 
 def survives(scene: Scene) -> pb.Fact:
     """How many more members can fail before writes stop?"""
-    if not scene.answering or scene.writes is Writes.UNKNOWN:
+    if not scene.answering or scene.writes is Writability.UNKNOWN:
         return pb.Fact(severity=pb.UNKNOWN, answer="Fault tolerance unknown")
     voters, spare = scene.voters, scene.spare
     late = [member for member in scene.present if scene.lags(member)]

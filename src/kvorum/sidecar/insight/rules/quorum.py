@@ -7,7 +7,7 @@ from typing import Final
 
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.advice import explain, grow, inviter, machine, remedy
-from kvorum.sidecar.insight.rules.scene import Scene, Writes
+from kvorum.sidecar.insight.rules.scene import Scene, Writability
 from kvorum.sidecar.insight.rules.words import is_or_are, listed, members, number, sentence
 
 LEARNING_SECONDS: Final = 600
@@ -17,7 +17,7 @@ LEARNING_SECONDS: Final = 600
 def no_majority(scene: Scene) -> Iterator[pb.Finding]:
     """Report that the cluster has lost its majority, and which members to start."""
     # A member that is still the leader has had a majority within the last election timeout.
-    is_sure = scene.writes is Writes.REFUSED
+    is_sure = scene.writes is Writability.REFUSED
     if scene.has_majority or not scene.voters or (scene.leader and not is_sure):
         return
     missing = [member for member in scene.voters if member.silence]
@@ -81,7 +81,7 @@ def lost_at(scene: Scene) -> int:
 
 def no_leader(scene: Scene) -> Iterator[pb.Finding]:
     """Report that a majority is running but has not elected a leader."""
-    if scene.has_majority and scene.writes is not Writes.WORK and _has_no_leader(scene):
+    if scene.has_majority and scene.writes is not Writability.WORK and _has_no_leader(scene):
         yield pb.Finding(
             severity=pb.FAILING,
             fault="The cluster has no leader.",
@@ -94,7 +94,7 @@ def no_leader(scene: Scene) -> Iterator[pb.Finding]:
 
 def _has_no_leader(scene: Scene) -> bool:
     """Whether all members that could have a leader say that they have none."""
-    return scene.writes is Writes.REFUSED or len(scene.leaderless) == len(scene.present)
+    return scene.writes is Writability.REFUSED or len(scene.leaderless) == len(scene.present)
 
 
 def silent(scene: Scene) -> Iterator[pb.Finding]:
@@ -132,7 +132,11 @@ def _is_in_doubt(scene: Scene, member: pb.MemberReport) -> bool:
     """Whether a silent member may be working with a majority from which the witnesses are cut off.
     `no_majority` reports that."""
     is_minority = scene.present and not scene.has_majority and scene.leader is None
-    return bool(is_minority) and scene.writes is Writes.UNKNOWN and "refused" not in member.silence
+    return (
+        bool(is_minority)
+        and scene.writes is Writability.UNKNOWN
+        and "refused" not in member.silence
+    )
 
 
 def stray_alarm(scene: Scene) -> Iterator[pb.Finding]:

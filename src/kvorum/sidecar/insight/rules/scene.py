@@ -15,7 +15,7 @@ DETACHED: Final = 2.0
 """Seconds after which a member that does not respond to the leader no longer counts as a spare."""
 
 
-class Writes(Enum):
+class Writability(Enum):
     """Whether a leader has a majority. Alarms can refuse writes even if it does."""
 
     WORK = auto()
@@ -81,21 +81,21 @@ class Scene(NamedTuple):
         ]
 
     @property
-    def writes(self) -> Writes:
+    def writes(self) -> Writability:
         """Whether the members can agree on a write. Silence alone never decides this."""
         leader = self.leader
         if any(member.confirmed for member in self.witnesses):
-            return Writes.WORK
+            return Writability.WORK
         if leader is not None and leader.links and self._backed(leader):
-            return Writes.WORK
+            return Writability.WORK
         # A refused connection is a response: that machine is up, and the member is not running.
         stopped = [member for member in self.voters if "refused" in member.silence]
         if len(self.voters) - len(stopped) - len(self.leaderless) < self.majority:
-            return Writes.REFUSED
+            return Writability.REFUSED
         if leader is not None and leader.links:
-            return Writes.UNKNOWN
+            return Writability.UNKNOWN
         # The leader has not said what it knows, but it steps down if it loses its majority.
-        return Writes.WORK if any(map(_is_led, self.witnesses)) else Writes.UNKNOWN
+        return Writability.WORK if any(map(_is_led, self.witnesses)) else Writability.UNKNOWN
 
     def _backed(self, leader: pb.MemberReport) -> bool:
         live = {leader.id, *(link.member for link in leader.links if link.live)}
@@ -104,13 +104,13 @@ class Scene(NamedTuple):
     @property
     def has_majority(self) -> bool:
         """Whether a majority is known to be running."""
-        return len(self.present) >= self.majority or self.writes is Writes.WORK
+        return len(self.present) >= self.majority or self.writes is Writability.WORK
 
     @property
     def detached(self) -> list[pb.MemberReport]:
         """The voters that are running, but do not take part in writes, although there is a
         leader."""
-        if self.writes is not Writes.WORK:
+        if self.writes is not Writability.WORK:
             return []
         links = self.leader.links if self.leader else ()
         lost = {link.member for link in links if not link.connected or link.quiet >= DETACHED}
