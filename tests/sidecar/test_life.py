@@ -36,7 +36,9 @@ async def test_it_starts_with_the_first_question_and_ends_with_the_member(tmp_pa
         assert children() == before
         assert (await ask(client, "Tree")).keys == 1
         [pid] = children() - before
-        assert stat_fields(pid)[16] == "10"  # its priority
+        assert stat_fields(pid)[16] == "10"  # its priority, which only counts within a session
+        assert os.getsid(pid) == os.getsid(0)
+        assert os.getpgid(pid) != os.getpgid(0)  # out of reach of Ctrl-C
         # What has happened before it was started is known.
         texts = [event.text for event in (await ask(client, "Events")).events]
         assert "m became leader" in texts

@@ -148,7 +148,10 @@ def start(module: str, *arguments: str, **options: Any) -> subprocess.Popen[byte
     """Start ``python -m MODULE ARGUMENTS``. Raises OSError."""
     return subprocess.Popen(
         [sys.executable, "-m", module, *arguments],
-        start_new_session=True,  # it must not receive a Ctrl-C from the terminal
+        # Its own process group keeps a Ctrl-C in the terminal from reaching it. It stays in this
+        # session, because Linux gives each session an equal share of the CPU, whatever the
+        # priorities of its processes ("The autogroup feature" in sched(7)).
+        process_group=0,
         **options,
     )
 
