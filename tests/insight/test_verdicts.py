@@ -6,7 +6,7 @@ from typing import Any
 
 from insight.scenes import DAY, GIB, found, knowing, look, member, plain, said, silent
 
-from kvorum.commands.tools.ctl.consulting import Opinion, combined
+from kvorum.commands.tools.ctl.consulting import Opinion, combined, may_follow
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.scene import settled
 
@@ -145,3 +145,12 @@ def test_a_disk_can_be_full_before_the_quota_is_reached() -> None:
 
 def test_certificates_that_were_not_read_are_unknown() -> None:
     assert look(member("n1", certificates_unknown=True)).facts[-1].answer == "Certificates unknown"
+
+
+def test_doctor_follows_only_urls_that_are_safe_and_mean_the_same_here() -> None:
+    assert may_follow("https://10.0.0.2:2379", "https://10.0.0.1:2379")
+    assert may_follow("https://10.0.0.2:2379", "http://10.0.0.1:2379")
+    assert may_follow("http://localhost:22379", "http://127.0.0.1:2379")
+    assert not may_follow("http://10.0.0.2:2379", "https://10.0.0.1:2379")
+    assert not may_follow("http://localhost:2379", "http://10.0.0.1:2379")
+    assert not may_follow("unix:///run/n2", "http://10.0.0.1:2379")

@@ -99,8 +99,8 @@ function Unanswered() {
       <ul class="steps">
         ${links.length > 0 && html`<li><span><b>Open another member.</b> It serves the same page.</span><span>${links}</span></li>`}
         <li>
-          <span><b>Check ${here.member}.</b></span>
-          <${Command} text="systemctl status kvorum" on=${here.member} />
+          <span><b>Find out why.</b> This also works while ${here.member} is down.</span>
+          <${Command} text="kvorumctl doctor" on=${here.member} />
         </li>
       </ul>
     </section>

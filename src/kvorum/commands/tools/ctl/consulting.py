@@ -155,7 +155,8 @@ class Consultation:
         if len(self.opinions) > 1 or opinion.endpoint == _OUTSIDE:
             return
         urls = (url for member in opinion.unheard for url in member.client_urls[:1])
-        new = [url for url in urls if url not in self._asked and _leads_there(url, opinion)]
+        first = str(self._connection.at(opinion.endpoint).url)
+        new = [url for url in urls if url not in self._asked and may_follow(url, first)]
         if new:
             # A member that is frozen or unreachable must not use up the time.
             self._ask(new, Connection(self._like_this(**{"dial-timeout": SHORT_WAIT})))
@@ -168,12 +169,16 @@ class Consultation:
         return with_flags(self._call, **{"endpoints": self.known, **login, **flags})
 
 
-def _leads_there(url: str, opinion: Opinion) -> bool:
-    """Whether an advertised URL means the same on this machine. Members that advertise localhost,
-    which is the default, cannot be reached at that address from other machines."""
+def may_follow(url: str, first: str) -> bool:
+    """Whether to ask a URL that the member at the URL ``first`` has named.
+
+    If the user connects over TLS, the password is never sent without it. Members that advertise
+    localhost, which is the default, cannot be reached at that address from other machines.
+    """
     local = ("localhost", "127.", "[::1]", "0.0.0.0", "[::]")
-    there, here = (one.rpartition("://")[2].startswith(local) for one in (url, opinion.endpoint))
-    return url.startswith("http") and (here or not there)
+    there, here = (one.rpartition("://")[2].startswith(local) for one in (url, first))
+    scheme = "https" if first.startswith(("https", "unixs")) else "http"
+    return url.startswith(scheme) and (here or not there)
 
 
 def diagnosis(call: Invocation) -> pb.DiagnoseResponse:
