@@ -225,5 +225,4 @@ def _was_not_done(error: RpcError) -> bool:
     """Whether the error says for certain that a write had no effect, and never will."""
     if error.message in _NO_EFFECT:
         return True
-    waiting = error.message.startswith("context deadline exceeded while waiting for a connection")
-    return waiting or "Connection refused" in error.message
+    return error.message.startswith("cannot connect to ") or "Connection refused" in error.message

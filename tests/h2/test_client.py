@@ -493,7 +493,7 @@ def test_keepalive_finds_a_dead_server() -> None:
 async def test_nobody_there() -> None:
     channel = Channel("127.0.0.1", 1)
     for _ in range(2):  # the second comes within the pause, and fails at once
-        with pytest.raises(RpcError, match=r"UNAVAILABLE: connection error: .*refused"):
+        with pytest.raises(RpcError, match=r"UNAVAILABLE: cannot connect to .*refused"):
             await channel.unary("/t.S/Now", b"")
     await channel.close()
     with pytest.raises(RpcError, match="closed"):

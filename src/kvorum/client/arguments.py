@@ -44,6 +44,13 @@ def text(name: str, value: str) -> str:
     return value
 
 
+def label(name: str, value: str) -> str:
+    """Return the text, which must not be empty."""
+    if not text(name, value):
+        raise ValueError(f"{name} must not be empty")
+    return value
+
+
 def function(name: str, value: object) -> None:
     """Raise TypeError unless the value is a function or None."""
     if value is not None and not callable(value):

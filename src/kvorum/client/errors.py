@@ -17,6 +17,15 @@ class Error(Exception):
         """The error message. Messages from servers are passed on unchanged."""
         self.code = code
         """The name of the gRPC status, such as ``"UNAVAILABLE"``. Empty if no server was asked."""
+        self.endpoint = ""
+        """For Unavailable and OutcomeUnknown, the URL of the last server that was tried."""
+
+    def __str__(self) -> str:
+        if not self.endpoint or self.endpoint in self.message:
+            return self.message
+        # These are gRPC's words for a timeout, on either side of the connection.
+        reason = self.message.replace("context deadline exceeded", "no response in time")
+        return f"{self.endpoint}: {reason}"
 
 
 class Unavailable(Error):
@@ -126,9 +135,9 @@ def is_passing(error: RpcError) -> bool:
     return error.code in _TRANSIENT or is_undone(error)
 
 
-def explained(error: RpcError, *, undone: bool = True) -> Error:
+def explained(error: RpcError, *, undone: bool = True, endpoint: str = "") -> Error:
     """Return the client's exception for a gRPC status. For temporary failures, ``undone`` says
-    whether the request certainly had no effect."""
+    whether the request certainly had no effect, and ``endpoint`` is the server that failed."""
     name = Code(error.code).name if error.code in _CODES else str(error.code)
     kind = _BY_TEXT.get(error.message)
     if kind is None:
@@ -138,7 +147,9 @@ def explained(error: RpcError, *, undone: bool = True) -> Error:
             kind = Denied
         else:
             kind = Refused
-    return kind(error.message, name)
+    found = kind(error.message, name)
+    found.endpoint = endpoint
+    return found
 
 
 # Before Python 3.12, ``in`` does not accept a number for an enum.

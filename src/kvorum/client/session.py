@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
-from kvorum.client.errors import NO_TOKEN, TLS, Unavailable, explained, is_passing, is_undone
+from kvorum.client.errors import NO_TOKEN, TLS, Error, Unavailable, explained, is_passing, is_undone
 from kvorum.client.methods import AUTH_STATUS, AUTHENTICATE, MEMBER_LIST, WATCH, Method
 from kvorum.client.settings import CONNECT_TIME, Settings, parse_endpoint
 from kvorum.common.errors import Code
@@ -37,6 +37,8 @@ _LOGINS: Final = 3
 _FIRST_PAUSE: Final = 0.025
 _LONGEST_PAUSE: Final = 0.5
 """Seconds between two rounds through all servers."""
+_TOO_SHORT: Final = 0.1
+"""An attempt with fewer seconds than this may time out even if the server is responding."""
 _MOST_ENDPOINTS: Final = 64
 GOES_ON: Final = 0
 QUIET: Final = ContextVar("QUIET", default=False)
@@ -130,12 +132,17 @@ class Session:
         *,
         at: Endpoint | None = None,
         alone: bool = False,
+        until: float | None = None,
     ) -> Plan[M]:
         """Return the response to a request, from the first server that gives one, or from the
         endpoint ``at``. With ``alone``, a member may respond without a leader. Raises the client's
-        exceptions."""
+        exceptions.
+
+        ``until`` is the time on the monotonic clock at which the caller stops waiting, for example
+        for a lock. Even if it has passed, each server is tried once, within `CONNECT_TIME` in all.
+        """
         message = request.SerializeToString()
-        raw = yield from self._carry(method, message, timeout, at=at, alone=alone)
+        raw = yield from self._carry(method, message, timeout, at=at, alone=alone, until=until)
         answer: Any = method.answer.FromString(raw)  # type: ignore[attr-defined]
         revision = answer.header.revision
         if revision > self.revision:
@@ -143,13 +150,21 @@ class Session:
         return answer  # type: ignore[no-any-return]
 
     def open(
-        self, method: Method[M], request: Message, timeout: float, *, ends: bool = False
+        self,
+        method: Method[M],
+        request: Message,
+        timeout: float,
+        *,
+        ends: bool = False,
+        until: float | None = None,
     ) -> Plan[tuple[StreamCall, M]]:
         """Start a streaming call, and return it with its first response, which must arrive within
         ``timeout`` seconds. You can send further requests, unless ``ends`` is set, which only the
         async form supports."""
         message = request.SerializeToString()
-        call, raw = yield from self._carry(method, message, timeout, answers=GOES_ON, ends=ends)
+        call, raw = yield from self._carry(
+            method, message, timeout, answers=GOES_ON, ends=ends, until=until
+        )
         return call, method.answer.FromString(raw)  # type: ignore[attr-defined]
 
     def _carry(self, method: Method[Any], message: bytes, timeout: float, **how: Any) -> Plan[Any]:
@@ -172,14 +187,17 @@ class Session:
         alone: bool = False,
         answers: int = 1,
         ends: bool = False,
+        until: float | None = None,
     ) -> Plan[Any]:
         endpoint = at or self.endpoint
         attempts: Attempts | None = None
         started = monotonic()
+        if until is not None:
+            timeout = min(timeout, max(until - started, CONNECT_TIME))
         left = timeout
         while True:
             if not endpoint.is_checked:
-                attempts = attempts or Attempts(self, at)
+                attempts = attempts or Attempts(self, at, until)
                 endpoint = yield from attempts.checked(left)
             if self._wants_token:
                 yield from self._log_in(endpoint, left)
@@ -194,7 +212,7 @@ class Session:
                 failure = error
             else:
                 break
-            attempts = attempts or Attempts(self, at)
+            attempts = attempts or Attempts(self, at, until)
             left = timeout - (monotonic() - started)
             endpoint = yield from attempts.after(failure, method, left)
             # The pause may have used up the time, but the last attempt needs some, too.
@@ -315,10 +333,23 @@ def forgotten(session: Session) -> str:
 class Attempts:
     """The failed attempts of one call, which decide what to try next."""
 
-    __slots__ = ("_at", "_doubtful", "_endpoint", "_pause", "_session", "_tokens", "_tried")
+    __slots__ = (
+        "_at",
+        "_doubtful",
+        "_endpoint",
+        "_pause",
+        "_session",
+        "_telling",
+        "_tokens",
+        "_tried",
+        "_until",
+    )
 
-    def __init__(self, session: Session, at: Endpoint | None) -> None:
+    def __init__(self, session: Session, at: Endpoint | None, until: float | None) -> None:
         self._session = session
+        self._until = until
+        self._telling: tuple[RpcError, Endpoint] | None = None
+        """The failure to report if the next attempt has too little time to show what is wrong."""
         self._at = at
         self._endpoint = at or session.endpoint
         self._pause = _FIRST_PAUSE
@@ -361,18 +392,29 @@ class Attempts:
         session.leave(self._endpoint)
         undone = is_undone(error)
         self._doubtful |= not undone
+        failure = error, self._endpoint
         if left <= 0 or self._at is not None or not (method.repeatable or undone):
-            changes = method.writes or not method.repeatable
-            raise explained(error, undone=not (changes and self._doubtful)) from None
+            raise self._final(method, *(self._telling or failure)) from None
         self._endpoint = session.endpoint
         self._tried += 1
+        pause = 0.0
         if self._tried % len(session.endpoints) == 0:
             # No other server worked, and waiting does not help against a wrong certificate.
             if refusal:
                 raise Unavailable(refusal, "UNAVAILABLE")
+            if self._until is not None and monotonic() >= self._until:
+                raise self._final(method, *failure) from None
             import random  # imported only when needed, because most commands succeed immediately
 
             # Clients that have lost the same server must not all return at the same moment.
-            yield Pause(min(self._pause * random.uniform(0.8, 1.2), left))
+            pause = min(self._pause * random.uniform(0.8, 1.2), left)
+            yield Pause(pause)
             self._pause = min(self._pause * 2, _LONGEST_PAUSE)
+        if left - pause < _TOO_SHORT:
+            self._telling = self._telling or failure
         return self._endpoint
+
+    def _final(self, method: Method[Any], error: RpcError, endpoint: Endpoint) -> Error:
+        """Return the exception for a call that has run out of attempts."""
+        changes = method.writes or not method.repeatable
+        return explained(error, undone=not (changes and self._doubtful), endpoint=str(endpoint))

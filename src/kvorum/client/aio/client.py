@@ -528,6 +528,9 @@ class AsyncClient(Generic[V]):
         within this many seconds; 0 tries once. If the program dies, the lock is released after
         `ttl` seconds. `on_lost` is called if the lock is lost before the end of the block.
 
+        Raises Unavailable if no server responds at the start, or when `timeout` has passed. Apart
+        from that, it keeps waiting through outages.
+
         A program that freezes for longer than `ttl` loses the lock, but does not notice until it
         continues. To prevent late writes, pass ``when=lock`` to `commit`, or have other stores
         reject an old ``lock.token``.

@@ -16,17 +16,18 @@ from typing import Final, TypeVar
 
 from kvorum.client.aio.changes import Changes
 from kvorum.client.aio.keeping import FAREWELL, Thing, current_task_or_thread
-from kvorum.client.aio.lasting import ended, lasting, log, persist
+from kvorum.client.aio.lasting import ended, lasting, log, outlast
 from kvorum.client.aio.transport import Transport
 from kvorum.client.arguments import seconds, whole
 from kvorum.client.data import Data
 from kvorum.client.errors import Busy, Compacted, Error, Lost, OutcomeUnknown, Refused, Unavailable
 from kvorum.client.lease import Lease, Lock, now
 from kvorum.client.methods import GRANT, KEEP_ALIVE, RANGE, REVOKE, SAFE_TXN
+from kvorum.client.outages import Outage
 from kvorum.client.plans.changes import PROGRESS
 from kvorum.client.plans.keys import View
 from kvorum.client.plans.transactions import commit
-from kvorum.client.session import Late, Plan
+from kvorum.client.session import Late
 from kvorum.client.steps import Get, Key, Put
 from kvorum.common.pb import etcdserverpb as pb
 
@@ -84,6 +85,9 @@ class Leased(Thing[T]):
 
     async def close(self) -> None:
         """Revoke the lease, which deletes the keys attached to it."""
+        # A program that was frozen may get here before `_renew` notices that the time is up.
+        if now() >= self._until and not all(task.done() for task in self._tasks):
+            self.lose("it could not be renewed in time")
         # Stop the tasks first. They would mistake what follows for a loss.
         await ended(self._tasks)
         self.lease.end()
@@ -148,7 +152,8 @@ class Holding(Leased[Lease]):
 
 class Place(Leased[Lock]):
     """A place in the queue for a lock or an election, and then the lock itself. Raises Busy if it
-    is not first in the queue within ``timeout`` seconds; 0 checks once."""
+    is not first in the queue within ``timeout`` seconds; 0 checks once. Raises Unavailable if no
+    server responds to the first request, or when that time is up."""
 
     def __init__(
         self,
@@ -170,13 +175,18 @@ class Place(Leased[Lock]):
 
     async def take(self) -> Lock:
         until = None if self._timeout is None else monotonic() + self._timeout
-        while True:
-            await self.grant()
-            lock = await self._join()
-            if await self._wait(lock, until):
-                _LOCKS[self._claim] = lock
-                return lock
+        unhurried, self._view = self._view, self._view.changed(until=until)
+        await self.grant()
+        while (lock := await self._wait(until)) is None:
             # The lease was lost while waiting: start again at the end of the queue.
+            await outlast(self.grant, self._outage())
+        self._view = unhurried
+        self._tasks.append(lasting(self._guard(lock)))
+        _LOCKS[self._claim] = lock
+        return lock
+
+    def _outage(self) -> Outage:
+        return Outage(f"the lock {self._name!r}", self._view.until)
 
     async def close(self) -> None:
         if _LOCKS.get(self._claim) is self.lease:
@@ -195,17 +205,20 @@ class Place(Leased[Lock]):
         lock = self.lease = Lock(self.lease, key=key, raw_key=raw, token=token)
         return lock
 
-    async def _wait(self, lock: Lock, until: float | None) -> bool:
-        """Wait until there is no older key. Return False if the lease is lost before that."""
+    async def _wait(self, until: float | None) -> Lock | None:
+        """Join the queue, and wait until there is no older key. Return None if the lease is lost
+        before that."""
+        lock = None
         try:
             # This has no time limit until the lease is lost. The limit is then set to now, which
             # interrupts whatever the code below is waiting for.
             async with asyncio.timeout(None) as lost:
                 self.on_lost = lambda: lost.reschedule(0)
+                lock = await outlast(self._join, self._outage())
                 while (before := await self._before(lock)) is not None:
                     if until is not None and monotonic() >= until:
                         raise Busy(f"another client holds {self._name!r}")
-                    await self._refuse_itself()
+                    await outlast(self._refuse_itself, self._outage())
                     # Each client watches only the key before its own, as in etcd's client. If all
                     # of them watched the holder's key, its deletion would wake them all for a
                     # single lock.
@@ -213,11 +226,12 @@ class Place(Leased[Lock]):
         except TimeoutError:
             if not self.is_lost:
                 raise
+        except Lost as error:
+            self.on_lost = None
+            self.lose(str(error))
         finally:
             self.on_lost = None
-        if not self.is_lost:
-            self._tasks.append(lasting(self._guard(lock)))
-        return not self.is_lost
+        return None if self.is_lost else lock
 
     async def _refuse_itself(self) -> None:
         """Raise RuntimeError if the caller already holds this lock and would wait for itself
@@ -235,7 +249,7 @@ class Place(Leased[Lock]):
         """Return the key just before this one in the queue. If this one was deleted, the lock is
         lost."""
 
-        def look() -> Plan[pb.RangeResponse]:
+        async def look() -> pb.RangeResponse:
             newest = pb.RangeRequest(
                 key=self._queue[0],
                 range_end=self._queue[1],
@@ -245,9 +259,9 @@ class Place(Leased[Lock]):
                 limit=2,
                 keys_only=True,
             )
-            return self._view.ask(RANGE, newest)
+            return await self._transport.run(self._view.ask(RANGE, newest))
 
-        answer = await persist(self._transport, look, "a place in a queue")
+        answer = await outlast(look, self._outage())
         self._revision = answer.header.revision
         if not answer.kvs or answer.kvs[0].create_revision != lock.token:
             self.lose("its key was deleted")

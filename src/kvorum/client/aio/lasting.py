@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import copy_context
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import OutcomeUnknown, Unavailable
+from kvorum.client.outages import Outage
 from kvorum.client.session import QUIET
 
 log: Final = logging.getLogger("kvorum.client")
 
-_LONGEST_PAUSE: Final = 1.0
+T = TypeVar("T")
 
 
 def lasting(life: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -37,18 +38,16 @@ async def ended(tasks: list[asyncio.Task[None]]) -> None:
 async def persist(transport: Transport, make: Any, what: str) -> Any:
     """Run the plan that ``make`` returns, and retry it until a server responds. Only for plans that
     can safely be run twice."""
-    pause = 0.05
-    logged = False
+    return await outlast(lambda: transport.run(make()), Outage(what))
+
+
+async def outlast(attempt: Callable[[], Awaitable[T]], outage: Outage) -> T:
+    """Repeat an attempt until a server responds, or until the time for the outage is up."""
     while True:
         try:
-            result = await transport.run(make())
+            result = await attempt()
         except (Unavailable, OutcomeUnknown) as error:
-            if not logged:
-                log.warning("%s is waiting for a server: %s", what, error)
-                logged = True
-            await asyncio.sleep(pause)
-            pause = min(pause * 2, _LONGEST_PAUSE)
+            await asyncio.sleep(outage.pause(error))
         else:
-            if logged:
-                log.warning("%s has reached a server again", what)
+            outage.end()
             return result

@@ -12,7 +12,14 @@ from typing import TYPE_CHECKING, Any, Final
 from kvorum.client.session import Late, Send
 from kvorum.client.settings import CONNECT_TIME
 from kvorum.common.errors import Code
-from kvorum.common.h2.client.connection import ClientCall, ClientConnection, RequestBlocks
+from kvorum.common.h2.client.connection import (
+    NO_RESPONSE,
+    ClientCall,
+    ClientConnection,
+    RequestBlocks,
+    diagnosis,
+    unreachable,
+)
 from kvorum.common.h2.core.limits import Limits
 from kvorum.common.h2.core.status import RpcError
 from kvorum.common.net.keepalive import keep_alive
@@ -66,8 +73,10 @@ class Line:
                 self._receive(until)
         except BaseException as error:
             self.close()
-            if isinstance(error, Late | Broken):
-                raise _unreachable(url, str(error) or "no response in time") from None
+            if isinstance(error, Late):
+                raise _unreachable(url, NO_RESPONSE) from None
+            if isinstance(error, Broken):
+                raise _unreachable(url, diagnosis(url, self._core.fault, str(error))) from None
             raise
 
     def is_fresh(self) -> bool:
@@ -101,7 +110,7 @@ class Line:
             while not ending and (send.answers == 1 or len(messages) < send.answers):
                 self._receive(until)
         except Late:
-            raise RpcError(Code.DEADLINE_EXCEEDED, "no response in time") from None
+            raise RpcError(Code.DEADLINE_EXCEEDED, NO_RESPONSE) from None
         except Broken as error:
             self._core.lost()
             if not ending:  # the call had not started, or the connection did not know of it
@@ -216,7 +225,7 @@ def _nothing() -> None:
 
 
 def _unreachable(url: URL, why: str) -> RpcError:
-    return RpcError(Code.UNAVAILABLE, f"cannot connect to {url}: {why}", unprocessed=True)
+    return RpcError(Code.UNAVAILABLE, unreachable(url, why), unprocessed=True)
 
 
 def _connect(url: URL, credentials: Credentials | None, until: float) -> socket.socket:

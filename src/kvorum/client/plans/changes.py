@@ -81,7 +81,9 @@ class Following:
         session = self._view.session
         request = pb.WatchRequest(create_request=create)
         for _ in range(_TOKENS):
-            call, answer = yield from session.open(WATCH, request, self._view.timeout)
+            call, answer = yield from session.open(
+                WATCH, request, self._view.timeout, until=self._view.until
+            )
             if not answer.canceled:
                 break
             # etcd refuses a watch in its first response, but leaves the call open.

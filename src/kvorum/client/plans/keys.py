@@ -51,6 +51,8 @@ class View:
         self.leases = SharedLeases(session)
         self.space = Space(encode(session.settings.prefix))
         self.timeout = session.settings.timeout
+        self.until: float | None = None
+        """When the caller stops waiting for a lock or a recipe (see `Session.ask`)."""
         self.serializable = False
         self.model: Any = bytes
         """The type of the values in the program."""
@@ -68,7 +70,7 @@ class View:
         return other
 
     def ask(self, method: Method[M], request: Message) -> Plan[M]:
-        return self.session.ask(method, request, self.timeout)
+        return self.session.ask(method, request, self.timeout, until=self.until)
 
     def read(self, request: pb.RangeRequest) -> Plan[pb.RangeResponse]:
         """Read a range, from any member if the settings allow it. Compacted says after which
@@ -76,7 +78,9 @@ class View:
         request.serializable = self.serializable
         try:
             return (
-                yield from self.session.ask(RANGE, request, self.timeout, alone=self.serializable)
+                yield from self.session.ask(
+                    RANGE, request, self.timeout, alone=self.serializable, until=self.until
+                )
             )
         except Compacted as error:
             error.revision = yield from self.session.compacted(self.timeout)
@@ -163,7 +167,7 @@ def with_ttl(
     one."""
     for is_last in (False, True):
         for ttl, put in puts:
-            put.lease = yield from view.leases.take(ttl, view.timeout)
+            put.lease = yield from view.leases.take(ttl, view.timeout, view.until)
         try:
             return (yield from view.ask(method, request))
         except Lost:

@@ -27,14 +27,15 @@ class SharedLeases:
         """By lifetime: the ID, the time after which it is too old to share, and how many more keys
         it can have."""
 
-    def take(self, ttl: int, timeout: float) -> Plan[int]:
+    def take(self, ttl: int, timeout: float, until: float | None = None) -> Plan[int]:
         """Return the ID of a lease for one more key, which lives for at least ``ttl`` seconds from
         now."""
         shared = self._leases.get(ttl)
         begun = now()
         if shared is None or begun >= shared[1] or not shared[2]:
             longer = min(ttl + -(-ttl // 10), HIGHEST)
-            answer = yield from self._session.ask(GRANT, pb.LeaseGrantRequest(TTL=longer), timeout)
+            request = pb.LeaseGrantRequest(TTL=longer)
+            answer = yield from self._session.ask(GRANT, request, timeout, until=until)
             if len(self._leases) >= _KINDS:
                 self._leases.clear()
             # Counted from before the request, because the server's clock for it started later.

@@ -10,7 +10,14 @@ from typing import Final, cast
 
 from kvorum.common.errors import Code
 from kvorum.common.h2.client.calls import StreamCall, UnaryCall
-from kvorum.common.h2.client.connection import ClientConnection, Metadata, RequestBlocks
+from kvorum.common.h2.client.connection import (
+    NO_RESPONSE,
+    ClientConnection,
+    Metadata,
+    RequestBlocks,
+    diagnosis,
+    unreachable,
+)
 from kvorum.common.h2.core.deadlines import TimedDeadlines
 from kvorum.common.h2.core.limits import Limits
 from kvorum.common.h2.core.status import RpcError
@@ -115,7 +122,7 @@ class Channel:
         self._closed = False
         self._connecting: asyncio.Task[None] | None = None
         self._waiters: deque[asyncio.Future[None]] = deque()
-        self._failure = "not connected"
+        self._failure = unreachable(url, "the server closed the connection")
         self._retry_at = 0.0
         self._blocks = RequestBlocks(url)
         self._deadlines = TimedDeadlines(self._loop, self._report)
@@ -223,7 +230,9 @@ class Channel:
                 self.vacant()
             if isinstance(error, asyncio.CancelledError):
                 raise
-            text = f"context deadline exceeded while waiting for a connection: {self._failure}"
+            text = unreachable(self._url, NO_RESPONSE)
+            if self._link is not None and self._link.core.usable and self._link.core.settled:
+                text = "the server accepts no more concurrent calls, and none ended in time"
             raise RpcError(Code.DEADLINE_EXCEEDED, text, unprocessed=True) from None
         finally:
             if waiter in self._waiters:
@@ -240,14 +249,13 @@ class Channel:
     def lost(self, core: ClientConnection) -> None:
         """Called when a connection has ended. If it never worked, wait before the next attempt."""
         if not core.settled:
-            why = core.fault or self.broken_by or "the server closed it"
-            self._put_off(why)
+            self._put_off(diagnosis(self._url, core.fault, self.broken_by))
         self.changed()
 
-    def _put_off(self, why: object) -> None:
+    def _put_off(self, why: str) -> None:
         """Record a failed attempt, and schedule the next. The pause varies by 20%, so that clients
         that lost the same server do not all reconnect at once."""
-        self._failure = f"connection error: {why}"
+        self._failure = unreachable(self._url, why)
         self._retry_at = self._loop.time() + self._pause * random.uniform(0.8, 1.2)
         self._pause = min(self._pause * _GROWTH, self.longest_pause)
 

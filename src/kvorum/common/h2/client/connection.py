@@ -31,6 +31,8 @@ from kvorum.version import VERSION
 Metadata = tuple[tuple[str, str], ...]
 """Names in lower case, with their values."""
 
+NO_RESPONSE: Final = "no response in time"
+
 _MOST_BLOCKS: Final = 256
 
 _RESPONSE_PSEUDO: Final = frozenset((b":status",))
@@ -412,6 +414,24 @@ class ClientConnection(Endpoint):
         else:
             # Servers close connections that send pings without an open call.
             self.keep_alive(may_ping=bool(self.streams) or limits.permit_without_stream)
+
+
+def unreachable(url: URL, why: str) -> str:
+    """Return the error message for a connection that could not be established."""
+    return f"cannot connect to {url}: {why}"
+
+
+def diagnosis(url: URL, fault: ConnectionFault | None, broken_by: str) -> str:
+    """Return why a connection ended before the server's SETTINGS arrived. ``broken_by`` is the
+    system or TLS error, if any. The details of the fault would only mislead, because they come from
+    reading another protocol as HTTP/2."""
+    if fault is None:
+        closed = broken_by or "the server closed the connection"
+        return closed if url.is_tls else f"{closed} (if it requires TLS, use https://)"
+    if fault.code == ErrorCode.SETTINGS_TIMEOUT:
+        return NO_RESPONSE
+    check = "check the port" if url.is_tls else "check the port, and whether it requires https://"
+    return f"not an etcd server, because the response is not gRPC ({check})"
 
 
 class RequestBlocks:
