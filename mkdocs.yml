@@ -19,6 +19,7 @@ nav:
       - locks.md
       - leaders.md
       - queues.md
+      - recipes.md
       - asyncio.md
       - failures.md
       - programs.md

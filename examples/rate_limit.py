@@ -8,26 +8,16 @@ with code 75 ("try again later") without running the command. The hosts' clocks 
 
 import subprocess
 import sys
-import time
 
-from kvorum import Client, Transaction
-
-
-def allowed(tx: Transaction, name: str, most: int, seconds: int) -> bool:
-    """The key contains the time at which everything allowed so far will be used up, at an even
-    pace. It can be at most `seconds` in the future."""
-    now = time.time()
-    used_up = max(now, float(tx.get(f"rate/{name}", default="0").text)) + seconds / most
-    if used_up > now + seconds:
-        return False
-    tx.put(f"rate/{name}", str(used_up), ttl=seconds)
-    return True
-
+from kvorum import Busy, Client
+from kvorum.recipes import RateLimiter
 
 if len(sys.argv) < 5:
     sys.exit(__doc__)
-name, most, seconds, *command = sys.argv[1:]
+name, limit, seconds, *command = sys.argv[1:]
 with Client() as db:
-    if not db.transact(allowed, name, int(most), int(seconds)):
+    try:
+        RateLimiter(db, f"rate/{name}", int(limit), per=float(seconds)).wait(timeout=0)
+    except Busy:
         sys.exit(75)
 sys.exit(subprocess.run(command).returncode)

@@ -10,7 +10,7 @@ another worker gets the job. After three attempts, the job is moved to a queue o
 import subprocess
 import sys
 
-from kvorum import Client
+from kvorum import Client, Lost
 from kvorum.recipes import Queue
 
 ATTEMPTS = 3
@@ -24,7 +24,7 @@ def work(queue: Queue, failed: Queue, command: list[str]) -> None:
                     failed.put(job.value)
                 else:
                     subprocess.run([*command, job.text], check=True)
-        except subprocess.CalledProcessError as error:
+        except (subprocess.CalledProcessError, Lost) as error:  # the job will run again
             print(error, file=sys.stderr)
 
 

@@ -16,7 +16,7 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 SOURCE: Final = ROOT / "src" / "kvorum"
 WRITTEN: Final = {
     "client": ("admin", "changes", "client", "handles", "held", "watch"),
-    "recipes": ("barriers", "locks", "queues", "waiting"),
+    "recipes": ("barriers", "counters", "limiters", "locks", "partitions", "queues", "waiting"),
 }
 """The modules in the folder ``aio`` of each package."""
 
@@ -25,6 +25,7 @@ WORDS: Final = (
     (r"\basync\s+(?=def|for|with)", ""),
     (r"for (\w+) in await (.*):\n +yield \1\n", r"yield from \2\n"),
     (r"\bawait ", ""),
+    ("from asyncio import sleep", "from time import sleep"),
     (r"\bAwaitable\[(\w+)\]", r"\1"),
     (r"Async(?=[A-Z])", ""),
     (r"\basync(?=contextmanager)", ""),

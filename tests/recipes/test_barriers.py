@@ -9,7 +9,7 @@ from support.crowd import together, together_async
 from support.member import Member
 from support.wait import wait_for
 
-from kvorum import AsyncClient, Client, Lost
+from kvorum import AsyncClient, Client
 from kvorum.recipes import AsyncBarrier, Barrier
 
 ROUNDS = 3
@@ -58,12 +58,12 @@ def test_others_do_not_come(db: Client, name: str) -> None:
 
 
 def test_a_place_is_lost(db: Client, name: str) -> None:
+    """The party arrives again."""
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(Barrier(db, name, parties=2).wait)
         wait_for(lambda: db.count(prefix=f"{name}/") == 1, "somebody at the barrier")
         db.delete(prefix=f"{name}/")
-        with pytest.raises(Lost):
-            waiting.result()
+        assert {Barrier(db, name, parties=2).wait(timeout=30), waiting.result()} == {0, 1}
 
 
 def test_how_many_there_may_be(db: Client, name: str) -> None:

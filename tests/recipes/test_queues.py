@@ -13,6 +13,7 @@ from support.member import Member
 
 from kvorum import AsyncClient, Client, Lost, Put
 from kvorum.recipes import AsyncQueue, Queue
+from kvorum.testing import Factory
 
 JOBS = [str(number) for number in range(30)]
 
@@ -71,6 +72,13 @@ def test_in_order(store: Member, db: Client, name: str) -> None:
             assert job.text == wanted
     with pytest.raises(TimeoutError), queue.take(timeout=0):
         raise AssertionError
+
+
+def test_more_jobs_than_fit_into_a_transaction(kvorum_factory: Factory) -> None:
+    jobs = [b"%d" % number for number in range(300)] + [bytes(600_000)] * 3
+    with kvorum_factory.member(max_txn_ops=50) as member, Client(member.endpoint) as db:
+        assert Queue(db, "a").put_many(jobs) == len(jobs)
+        assert [entry.value for entry in db.range(prefix="a/jobs/")] == jobs
 
 
 def test_a_job_that_fails_comes_back(db: Client, name: str) -> None:

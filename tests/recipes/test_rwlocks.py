@@ -14,7 +14,7 @@ from support.loops import story
 from support.member import Member
 from support.wait import wait_for
 
-from kvorum import AsyncClient, Busy, Client, Lost, Put
+from kvorum import AsyncClient, Busy, Client, Put
 from kvorum.recipes import AsyncReadWriteLock, ReadWriteLock
 
 TURNS = 4
@@ -139,19 +139,19 @@ def test_a_late_writer_is_stopped(db: Client, name: str) -> None:
 
 
 def test_a_place_in_the_line_is_lost(db: Client, name: str) -> None:
+    """The writer lines up again."""
     lock = ReadWriteLock(db, name)
 
-    def wait() -> None:
-        with lock.write():
-            raise AssertionError
+    def wait() -> bool:
+        with lock.write() as place:
+            return db.get(place.entry.key) == place.entry
 
     with ThreadPoolExecutor(1) as pool:
         with lock.read():
             writer = pool.submit(wait)
             wait_for(lambda: db.count(prefix=f"{name}/write/") == 1, "writer in the line")
             db.delete(prefix=f"{name}/write/")
-        with pytest.raises(Lost):
-            writer.result()
+        assert writer.result()
 
 
 @story

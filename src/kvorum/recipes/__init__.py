@@ -1,10 +1,15 @@
-"""Ready-made solutions for coordinating programs on several hosts, built on the client's public
-interface.
+"""Ready-made solutions for coordinating programs on several hosts.
 
 - `Barrier`: programs wait until all of them have arrived.
+- `Counter`: a number to which each addition is applied exactly once.
+- `Partitions`: numbered parts of the work are divided among the workers that are running.
+- `Queue`: each job is done by one worker, or by another one if that worker dies.
+- `RateLimiter`: all programs together may do something only so often.
 - `ReadWriteLock`: any number of readers or a single writer can hold it.
 - `Semaphore`: a limited number of programs can hold a place at a time.
-- `Queue`: each job is done by one worker, or by another one if that worker dies.
+
+Recipes keep waiting through outages. They raise Unavailable only if the client has never reached a
+server, or if there is none when the call's ``timeout`` has passed.
 
 Each recipe also has an async form with the same methods and arguments, for `AsyncClient`.
 """
@@ -12,22 +17,37 @@ Each recipe also has an async form with the same methods and arguments, for `Asy
 from __future__ import annotations
 
 from kvorum.recipes.aio.barriers import AsyncBarrier
+from kvorum.recipes.aio.counters import AsyncCounter
+from kvorum.recipes.aio.limiters import AsyncRateLimiter
 from kvorum.recipes.aio.locks import AsyncReadWriteLock, AsyncSemaphore
+from kvorum.recipes.aio.partitions import AsyncPartitions, AsyncShare
 from kvorum.recipes.aio.queues import AsyncQueue
 from kvorum.recipes.blocking.barriers import Barrier
+from kvorum.recipes.blocking.counters import Counter
+from kvorum.recipes.blocking.limiters import RateLimiter
 from kvorum.recipes.blocking.locks import ReadWriteLock, Semaphore
+from kvorum.recipes.blocking.partitions import Partitions, Share
 from kvorum.recipes.blocking.queues import Queue
-from kvorum.recipes.places import Job, Place
+from kvorum.recipes.places import Job, Partition, Place
 
 __all__ = [
     "AsyncBarrier",
+    "AsyncCounter",
+    "AsyncPartitions",
     "AsyncQueue",
+    "AsyncRateLimiter",
     "AsyncReadWriteLock",
     "AsyncSemaphore",
+    "AsyncShare",
     "Barrier",
+    "Counter",
     "Job",
+    "Partition",
+    "Partitions",
     "Place",
     "Queue",
+    "RateLimiter",
     "ReadWriteLock",
     "Semaphore",
+    "Share",
 ]

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Generic
 
 from kvorum.client import Entry, Lease
+from kvorum.client.data import V_co
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,7 +22,7 @@ class Place:
     lease: Lease
     """The lease of the place. Keys written with ``lease=place.lease`` are deleted when the place is
     released or lost."""
-    entry: Entry
+    entry: Entry[Any]
     """The entry that represents the place. It does not change while the place is held."""
 
     @property
@@ -35,15 +37,31 @@ class Place:
         return self.entry.mod_revision
 
 
-class Job(Place):
+@dataclass(frozen=True, slots=True)
+class Partition(Place):
+    """A partition that this worker is responsible for."""
+
+    number: int
+    """The number of the partition, from 0 to ``count - 1``."""
+    _tokens: Mapping[int, int] = field(repr=False, compare=False)
+
+    @property
+    def held(self) -> bool:
+        """Whether the partition is guaranteed to still belong to this worker: it has neither been
+        released nor lost."""
+        return self.lease.held and self._tokens.get(self.number) == self.token
+
+
+class Job(Place, Generic[V_co]):
     """A job that this worker is doing."""
 
     __slots__ = ()
 
     @property
-    def value(self) -> bytes:
-        """The job, in bytes."""
-        return self.entry.value
+    def value(self) -> V_co:
+        """The job: bytes, or an object if the client is `typed`."""
+        value: V_co = self.entry.value
+        return value
 
     @property
     def text(self) -> str:

@@ -3,27 +3,31 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from kvorum.client import (
     AsyncClient,
+    Busy,
     Committed,
     Compacted,
     Delete,
     Entry,
     Get,
     Key,
+    Lease,
     Lost,
-    OutcomeUnknown,
     Put,
 )
-from kvorum.client.arguments import text, whole
+from kvorum.client.arguments import label, whole
 from kvorum.recipes.aio.waiting import Waiting
 
 _MOST_PARTIES: Final = 128
 """A single transaction releases all parties. This is etcd's default for --max-txn-ops."""
 _WAITS: Final = b""
 """The value of a party's key while it is waiting. When it is released, the value is its number."""
+_LEFT: Final = b"left"
+"""The value of a key that a party has given up, because its lease was lost."""
 
 
 class AsyncBarrier:
@@ -45,11 +49,11 @@ class AsyncBarrier:
     start with ``name + "/"``.
     """
 
-    def __init__(self, db: AsyncClient, name: str, parties: int) -> None:
+    def __init__(self, db: AsyncClient[Any], name: str, parties: int) -> None:
         if not 1 <= whole("parties", parties) <= _MOST_PARTIES:
             raise ValueError(f"parties must be 1 to {_MOST_PARTIES}, not {parties}")
         self._db = db
-        self._name = text("name", name)
+        self._name = label("name", name)
         self._parties = parties
 
     async def wait(self, *, ttl: int = 10, timeout: float | None = None) -> int:  # noqa: ASYNC109
@@ -57,33 +61,59 @@ class AsyncBarrier:
         for each party.
 
         Raises Busy, which is a TimeoutError, if they have not all arrived within `timeout` seconds;
-        by default, this waits indefinitely. Raises Lost if no server could be reached for `ttl`
-        seconds. In both cases, this party does not count.
-        """
-        waiting = Waiting(f"barrier {self._name!r}", timeout)
-        async with self._db.lease(ttl=ttl) as lease:
-            waiting.lease = lease
-            own = f"{self._name}/{lease.id:x}"
-            await self._db.put(own, _WAITS, lease=lease)
-            while True:
-                seen = await self._let_go()
-                try:
-                    return await self._called(seen, own, waiting)
-                except Compacted:
-                    continue
-                except TimeoutError:
-                    left = await self._db.commit(
-                        Delete(own), when=Key(own).value == _WAITS, otherwise=Get(own)
-                    )
-                    if left:
-                        raise
-                    return _number(left.found.get(own), own)  # just in time
+        by default, this waits indefinitely. This party then does not count.
 
-    async def _let_go(self) -> Committed:
+        This keeps waiting through outages. After one that lasts longer than `ttl`, it checks
+        whether it was released in the meantime, and otherwise arrives again. It may have counted
+        if it raises Lost, because that history was compacted, or Unavailable.
+        """
+        waiting = Waiting(self._db, f"barrier {self._name!r}", timeout)
+        arrivals: list[tuple[str, int]] = []
+
+        async def arrive(lease: Lease) -> int:
+            number = await self._missed(*arrivals[-1], waiting, ttl) if arrivals else None
+            if number is not None:
+                return number
+            own = f"{self._name}/{lease.id:x}"
+            arrivals[:] = [(own, await waiting.persist(waiting.db.revision))]
+            await waiting.enroll(own, lease)
+            return await self._released(own, waiting)
+
+        try:
+            # If the lease is lost after the release, the party has still passed the barrier.
+            with suppress(Lost):
+                async with waiting.holding(arrive, ttl) as number:
+                    pass
+        except Compacted:
+            raise Lost(f"the place at barrier {self._name!r} was lost in an outage") from None
+        return number
+
+    async def _missed(self, own: str, after: int, waiting: Waiting, ttl: int) -> int | None:
+        """Give up a key whose lease was lost. Return its number if it was released before that."""
+        values = await waiting.history(own, Put(own, _LEFT, ttl=ttl), own, after)
+        return next((int(value) for value in values if value.isdigit()), None)
+
+    async def _released(self, own: str, waiting: Waiting) -> int:
+        """Wait until this party is released, and return its number."""
+        while True:
+            seen = await self._let_go(waiting)
+            try:
+                return await waiting.persist(partial(self._called, seen, own, waiting))
+            except Compacted:
+                continue
+            except Busy:
+                left = await waiting.commit(
+                    Delete(own), when=Key(own).value == _WAITS, otherwise=Get(own)
+                )
+                if left:
+                    raise
+                return _number(left.found.get(own), own)  # just in time
+
+    async def _let_go(self, waiting: Waiting) -> Committed:
         """If enough parties are waiting, release those that came first. The last one to arrive
         always notices that there are enough. Return the state of the keys after that."""
         while True:
-            seen = await self._db.commit(Get(prefix=f"{self._name}/"))
+            seen = await waiting.commit(Get(prefix=f"{self._name}/"))
             ready = [entry for entry in seen.found.values() if entry.value == _WAITS]
             if len(ready) < self._parties:
                 return seen
@@ -92,13 +122,12 @@ class AsyncBarrier:
             numbered = [Put(e.key, str(number), lease=e.lease) for number, e in enumerate(first)]
             # Several parties may notice at the same time that enough are waiting. Only the first
             # can number the keys, because they have then changed for the others.
-            with suppress(OutcomeUnknown):  # the next iteration shows what happened
-                await self._db.commit(*numbered, when=first)
+            await waiting.commit(*numbered, when=first)
 
     async def _called(self, seen: Committed, own: str, waiting: Waiting) -> int:
         """Wait until this party's key has a number."""
         entry = seen.found.get(own)
-        async with self._db.watch(own, after=seen.revision) as changes:
+        async with waiting.db.watch(own, after=seen.revision) as changes:
             while entry is not None and entry.value == _WAITS:
                 entry = (await waiting.next(changes)).entry
         return _number(entry, own)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from functools import partial
+from typing import Any
 
-from kvorum.client import AsyncClient, AsyncWatch, Change, Compacted, Get, Lost
-from kvorum.client.arguments import text, whole
+from kvorum.client import AsyncClient, Compacted, Get, Lease, Lost
+from kvorum.client.arguments import label, whole
 from kvorum.recipes.aio.waiting import Waiting
 from kvorum.recipes.places import Place
 
@@ -29,9 +31,9 @@ class AsyncSemaphore:
     hundred should wait. Do not create other keys that start with ``name + "/"``.
     """
 
-    def __init__(self, db: AsyncClient, name: str, places: int) -> None:
+    def __init__(self, db: AsyncClient[Any], name: str, places: int) -> None:
         self._db = db
-        self._name = text("name", name)
+        self._name = label("name", name)
         self._places = whole("places", places, 1)
 
     def take(
@@ -46,6 +48,9 @@ class AsyncSemaphore:
         Raises Busy if there is none within `timeout` seconds. By default, this waits indefinitely;
         0 tries once. If the program dies, the place becomes free after `ttl` seconds. If the place
         is lost during the block, `on_lost` is called, and the end of the block raises Lost.
+
+        This keeps waiting through outages. After one that lasts longer than `ttl`, the program
+        continues at the end of the queue.
         """
         line = f"{self._name}/"
         return _turn(
@@ -73,9 +78,9 @@ class AsyncReadWriteLock:
     few hundred should wait. Do not create other keys that start with ``name + "/"``.
     """
 
-    def __init__(self, db: AsyncClient, name: str) -> None:
+    def __init__(self, db: AsyncClient[Any], name: str) -> None:
         self._db = db
-        self._name = text("name", name)
+        self._name = label("name", name)
 
     def read(
         self,
@@ -104,7 +109,7 @@ class AsyncReadWriteLock:
 
 @asynccontextmanager
 async def _turn(
-    db: AsyncClient,
+    db: AsyncClient[Any],
     own: str,
     others: str,
     *,
@@ -115,33 +120,30 @@ async def _turn(
 ) -> AsyncIterator[Place]:
     """Join the queue with a key under the prefix ``own``, and wait until fewer than ``places`` keys
     under ``others`` are older than that key."""
-    waiting = Waiting(own, timeout)
-    async with db.lease(ttl=ttl, on_lost=on_lost) as lease:
-        waiting.lease = lease
+    waiting = Waiting(db, f"a place in {own!r}", timeout)
+
+    async def line_up(lease: Lease) -> Place:
         key = f"{own}{lease.id:x}"
-        await db.put(key, "", lease=lease)
+        await waiting.enroll(key, lease)
         while True:
-            line = await db.commit(Get(key), Get(prefix=others))
+            line = await waiting.commit(Get(key), Get(prefix=others))
             entry = line.found.get(key)
             if entry is None:
                 raise Lost(f"the place in the queue was lost: {key}")
             first = entry.create_revision
             older = {other.key for other in line.found.values() if other.create_revision < first}
             if len(older) < places:
-                break
+                return Place(lease, entry)
             with suppress(Compacted):  # some keys may have been deleted: check again
-                changes = db.watch(prefix=others, after=line.revision)
-                await _fewer(changes, older, places, waiting)
-        yield Place(lease, entry)
+                await waiting.persist(partial(shorter, older, line.revision))
 
+    async def shorter(older: set[str], after: int) -> None:
+        async with waiting.db.watch(prefix=others, after=after) as changes:
+            while len(older) >= places:
+                change = await waiting.next(changes)
+                # New keys are behind this one in the queue, so only deletions matter.
+                if change.entry is None:
+                    older.discard(change.key)
 
-async def _fewer(
-    changes: AsyncWatch[Change], keys: set[str], places: int, waiting: Waiting
-) -> None:
-    """Wait until fewer than ``places`` of the keys are left."""
-    async with changes:
-        while len(keys) >= places:
-            change = await waiting.next(changes)
-            # New keys are behind this one in the queue, so only deletions matter.
-            if change.entry is None:
-                keys.discard(change.key)
+    async with waiting.holding(line_up, ttl, on_lost) as place:
+        yield place

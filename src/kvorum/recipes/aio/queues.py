@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from secrets import token_hex
-from typing import Final
+from typing import Final, Generic
 
-from kvorum.client import AsyncClient, Compacted, Data, Delete, Entry, Get, Key, Lease, Lost, Put
-from kvorum.client.arguments import text
+from kvorum.client import AsyncClient, Compacted, Delete, Entry, Get, Key, Lease, Lost, Put, Refused
+from kvorum.client.arguments import label
+from kvorum.client.data import V
+from kvorum.client.plans.keys import TOO_MANY
 from kvorum.recipes.aio.waiting import Waiting
 from kvorum.recipes.places import Job
 
 _SPARE: Final = 8
 """How many free jobs a worker reads, because other workers may take the first ones."""
+_BATCH: Final = 128
+"""Jobs per transaction, which is etcd's default for --max-txn-ops."""
+_BATCH_BYTES: Final = 1 << 20
+"""etcd accepts requests of up to 1.5 MiB."""
 
 
-class AsyncQueue:
+class AsyncQueue(Generic[V]):
     """A queue of jobs for any number of workers. Each job is done by one of them.
     ::
 
@@ -35,34 +42,68 @@ class AsyncQueue:
     this does no harm, or prevent late writes as described in `Place`. A job that always fails is
     retried forever, so check ``job.attempt``.
 
+    With a `typed` client, jobs are objects of that type.
+
     Taking a job needs six requests, and all idle workers check when a new job arrives. The queue is
     therefore made for jobs that take longer than that, and for up to a hundred workers, not for
     thousands of messages per second. Do not create other keys that start with ``name + "/"``.
     """
 
-    def __init__(self, db: AsyncClient, name: str) -> None:
+    def __init__(self, db: AsyncClient[V], name: str) -> None:
         self._db = db
-        self._name = text("name", name)
+        self._name = label("name", name)
+        self._what = f"the queue {name!r}"
 
-    async def put(self, value: Data) -> None:
-        """Add a job. If this raises OutcomeUnknown, the job may have been added. If you then add it
-        again, it may run twice."""
-        await self.put_many([value])
+    async def put(self, value: V | str, *, timeout: float | None = None) -> None:  # noqa: ASYNC109
+        """Add a job exactly once, even if a server fails in the meantime.
 
-    async def put_many(self, values: Iterable[Data]) -> int:
-        """Add several jobs in order, and return how many were added."""
+        During an outage, this waits for up to `timeout` seconds; by default, indefinitely. It then
+        raises Unavailable, or OutcomeUnknown if it could not find out whether the job was added.
+        """
+        await self.put_many([value], timeout=timeout)
+
+    async def put_many(
+        self,
+        values: Iterable[V | str],
+        *,
+        timeout: float | None = None,  # noqa: ASYNC109
+    ) -> int:
+        """Add several jobs in order, as `put` does, and return how many were added. If the call
+        fails, some of them may have been added."""
         if isinstance(values, str):
             raise TypeError("values must be a list of jobs, not a single string")
-        # The keys start with the store's current revision, so they sort in the order in which the
-        # jobs were added, without synchronized clocks.
-        batch = f"{self._name}/jobs/{await self._db.revision():016x}-{token_hex(8)}"
-        return await self._db.put_many(
-            (f"{batch}-{number:08x}", value) for number, value in enumerate(values)
-        )
+        waiting = Waiting(self._db, self._what, timeout)
+        added = 0
+        for batch in _batches(map(waiting.raw, values)):
+            await self._add(batch, waiting)
+            added += len(batch)
+        return added
 
-    async def count(self) -> int:
-        """Return the number of unfinished jobs, including those that workers are doing."""
-        return await self._db.count(prefix=f"{self._name}/jobs/")
+    async def _add(self, batch: list[bytes], waiting: Waiting) -> None:
+        fence = f"{self._name}/fence"
+        while True:
+            seen = await waiting.commit(Get(fence))
+            # The keys start with the store's current revision, so they sort in the order in which
+            # the jobs were added, without synchronized clocks.
+            start = f"{self._name}/jobs/{seen.revision:016x}-{token_hex(8)}"
+            steps = [Put(f"{start}-{number:08x}", value) for number, value in enumerate(batch)]
+            try:
+                if await waiting.once(
+                    steps, seen=seen, fence=fence, scope=f"{self._name}/", when=[]
+                ):
+                    return
+            except Refused as error:
+                if TOO_MANY not in error.message or len(batch) == 1:
+                    raise
+                half = len(batch) // 2  # this server allows fewer
+                await self._add(batch[:half], waiting)
+                batch = batch[half:]
+
+    async def count(self, *, timeout: float | None = None) -> int:  # noqa: ASYNC109
+        """Return the number of unfinished jobs, including those that workers are doing. During an
+        outage, this waits for up to `timeout` seconds, and then raises Unavailable."""
+        waiting = Waiting(self._db, self._what, timeout)
+        return await waiting.persist(lambda: waiting.db.count(prefix=f"{self._name}/jobs/"))
 
     @asynccontextmanager
     async def take(
@@ -70,45 +111,49 @@ class AsyncQueue:
         *,
         ttl: int = 10,
         timeout: float | None = None,  # noqa: ASYNC109
-    ) -> AsyncIterator[Job]:
-        """Take the first free job, or wait for one. The job is finished when the ``async with``
-        block ends without an error.
+    ) -> AsyncIterator[Job[V]]:
+        """Take the first free job, or wait for one, even through outages. The job is finished when
+        the ``async with`` block ends without an error.
 
         Raises Busy, which is a TimeoutError, if there is no job within `timeout` seconds. By
         default, this waits indefinitely; 0 checks once. Raises Lost at the end of the block if
         another worker may have taken over the job, because no server could be reached for `ttl`
         seconds.
         """
-        waiting = Waiting(f"a job in {self._name!r}", timeout)
+        waiting = Waiting(self._db, f"a job in {self._name!r}", timeout)
         while True:
-            free = await self._free(waiting)
-            # Not earlier, so that a waiting worker has no lease to renew.
-            async with self._db.lease(ttl=ttl) as lease:
-                job = await self._claim(free, lease)
+            free = await waiting.persist(partial(self._free, waiting))
+            job = None
+            try:
+                # Not earlier, so that a waiting worker has no lease to renew.
+                async with waiting.holding(partial(self._claim, free, waiting), ttl) as job:
+                    if job is not None:
+                        yield job
+                        await self._finish(job)
+                        return
+            except Lost:
                 if job is not None:
-                    yield job
-                    await self._finish(job)
-                    return
+                    raise
+            waiting.lease = None
 
     async def _free(self, waiting: Waiting) -> list[Entry]:
         """Return the first free jobs in order. There is at least one."""
         while True:
             # Read these before the jobs. A wait continues from this revision, so it misses no job
             # that is added after they were read.
-            taken = await self._db.commit(Get(prefix=f"{self._name}/taken/"))
+            taken = await waiting.commit(Get(prefix=f"{self._name}/taken/"))
             names = set(map(_id, taken.found))
             # Even if all taken jobs come first, this includes some free ones.
-            first = self._db.range(prefix=f"{self._name}/jobs/", limit=len(names) + _SPARE)
-            free = [job async for job in first if _id(job.key) not in names]
-            if free:
-                return free
+            first = waiting.db.range(prefix=f"{self._name}/jobs/", limit=len(names) + _SPARE)
             with suppress(Compacted):
+                if free := [job async for job in first if _id(job.key) not in names]:
+                    return free
                 await self._change(taken.revision, waiting)
 
     async def _change(self, after: int, waiting: Waiting) -> None:
         """Wait until a job is added or becomes free again."""
         done = ""
-        async with self._db.watch(prefix=f"{self._name}/", after=after) as changes:
+        async with waiting.db.watch(prefix=f"{self._name}/", after=after) as changes:
             while True:
                 change = await waiting.next(changes)
                 is_job = change.key.startswith(f"{self._name}/jobs/")
@@ -117,33 +162,60 @@ class AsyncQueue:
                 if change.entry is None:
                     if is_job:
                         done = _id(change.key)
-                    elif _id(change.key) != done:
+                    elif change.key.startswith(f"{self._name}/taken/") and _id(change.key) != done:
                         return
                 # Later versions are written by workers that take the job.
                 elif is_job and change.entry.version == 1:
                     return
 
-    async def _claim(self, free: list[Entry], lease: Lease) -> Job | None:
+    async def _claim(self, free: list[Entry], waiting: Waiting, lease: Lease) -> Job[V] | None:
         """Take the first job that is still free. The job is written again, which counts the
         attempts. It also shows a worker that continues too late that the job is no longer its
         own."""
         for job in free:
             mark = Key(f"{self._name}/taken/{_id(job.key)}")
-            claimed = await self._db.commit(
+            look = Get(mark), Get(job.key)
+            claim = await waiting.commit(
                 Put(mark, "", lease=lease),
                 Put(job.key, job.value),
-                Get(job.key),
+                *look,
                 when=[mark.missing, job],
+                otherwise=look,
             )
-            if claimed:
-                return Job(lease, claimed.found[job.key])
+            # The lease also identifies an earlier attempt whose response was lost.
+            found = claim.found
+            if mark in found and found[mark].lease == lease.id and job.key in found:
+                return Job(lease, waiting.typed(found[job.key]))
         return None
 
-    async def _finish(self, job: Job) -> None:
+    async def _finish(self, job: Job[V]) -> None:
+        """Delete the job. If the response is lost, a receipt shows the next attempt that this
+        worker has deleted it, and not another one. The receipt is deleted with the lease."""
         key = job.entry.key
-        mark = f"{self._name}/taken/{_id(key)}"
-        if not await self._db.commit(Delete(key), Delete(mark), when=job.entry):
+        receipt = f"{self._name}/done/{job.lease.id:x}"
+        finished = await Waiting(self._db, f"the job {key!r}", None, job.lease).commit(
+            Delete(key),
+            Delete(f"{self._name}/taken/{_id(key)}"),
+            Put(receipt, "", lease=job.lease.id),
+            when=job.entry,
+            otherwise=Get(receipt),
+        )
+        if not (finished or finished.found):
             raise Lost(f"another worker has taken over the job: {key}")
+
+
+def _batches(values: Iterable[bytes]) -> Iterator[list[bytes]]:
+    """Split the values into lists that fit into one transaction each."""
+    batch: list[bytes] = []
+    size = 0
+    for value in values:
+        if batch and (len(batch) == _BATCH or size + len(value) > _BATCH_BYTES):
+            yield batch
+            batch, size = [], 0
+        batch.append(value)
+        size += len(value)
+    if batch:
+        yield batch
 
 
 def _id(key: str) -> str:

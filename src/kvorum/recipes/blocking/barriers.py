@@ -4,9 +4,11 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from kvorum.client import (
+    Busy,
     Client,
     Committed,
     Compacted,
@@ -14,17 +16,19 @@ from kvorum.client import (
     Entry,
     Get,
     Key,
+    Lease,
     Lost,
-    OutcomeUnknown,
     Put,
 )
-from kvorum.client.arguments import text, whole
+from kvorum.client.arguments import label, whole
 from kvorum.recipes.blocking.waiting import Waiting
 
 _MOST_PARTIES: Final = 128
 """A single transaction releases all parties. This is etcd's default for --max-txn-ops."""
 _WAITS: Final = b""
 """The value of a party's key while it is waiting. When it is released, the value is its number."""
+_LEFT: Final = b"left"
+"""The value of a key that a party has given up, because its lease was lost."""
 
 
 class Barrier:
@@ -46,11 +50,11 @@ class Barrier:
     start with ``name + "/"``.
     """
 
-    def __init__(self, db: Client, name: str, parties: int) -> None:
+    def __init__(self, db: Client[Any], name: str, parties: int) -> None:
         if not 1 <= whole("parties", parties) <= _MOST_PARTIES:
             raise ValueError(f"parties must be 1 to {_MOST_PARTIES}, not {parties}")
         self._db = db
-        self._name = text("name", name)
+        self._name = label("name", name)
         self._parties = parties
 
     def wait(self, *, ttl: int = 10, timeout: float | None = None) -> int:
@@ -58,33 +62,58 @@ class Barrier:
         for each party.
 
         Raises Busy, which is a TimeoutError, if they have not all arrived within `timeout` seconds;
-        by default, this waits indefinitely. Raises Lost if no server could be reached for `ttl`
-        seconds. In both cases, this party does not count.
-        """
-        waiting = Waiting(f"barrier {self._name!r}", timeout)
-        with self._db.lease(ttl=ttl) as lease:
-            waiting.lease = lease
-            own = f"{self._name}/{lease.id:x}"
-            self._db.put(own, _WAITS, lease=lease)
-            while True:
-                seen = self._let_go()
-                try:
-                    return self._called(seen, own, waiting)
-                except Compacted:
-                    continue
-                except TimeoutError:
-                    left = self._db.commit(
-                        Delete(own), when=Key(own).value == _WAITS, otherwise=Get(own)
-                    )
-                    if left:
-                        raise
-                    return _number(left.found.get(own), own)  # just in time
+        by default, this waits indefinitely. This party then does not count.
 
-    def _let_go(self) -> Committed:
+        This keeps waiting through outages. After one that lasts longer than `ttl`, it checks
+        whether it was released in the meantime, and otherwise arrives again. It may have counted
+        if it raises Lost, because that history was compacted, or Unavailable.
+        """
+        waiting = Waiting(self._db, f"barrier {self._name!r}", timeout)
+        arrivals: list[tuple[str, int]] = []
+
+        def arrive(lease: Lease) -> int:
+            number = self._missed(*arrivals[-1], waiting, ttl) if arrivals else None
+            if number is not None:
+                return number
+            own = f"{self._name}/{lease.id:x}"
+            arrivals[:] = [(own, waiting.persist(waiting.db.revision))]
+            waiting.enroll(own, lease)
+            return self._released(own, waiting)
+
+        try:
+            # If the lease is lost after the release, the party has still passed the barrier.
+            with suppress(Lost), waiting.holding(arrive, ttl) as number:
+                pass
+        except Compacted:
+            raise Lost(f"the place at barrier {self._name!r} was lost in an outage") from None
+        return number
+
+    def _missed(self, own: str, after: int, waiting: Waiting, ttl: int) -> int | None:
+        """Give up a key whose lease was lost. Return its number if it was released before that."""
+        values = waiting.history(own, Put(own, _LEFT, ttl=ttl), own, after)
+        return next((int(value) for value in values if value.isdigit()), None)
+
+    def _released(self, own: str, waiting: Waiting) -> int:
+        """Wait until this party is released, and return its number."""
+        while True:
+            seen = self._let_go(waiting)
+            try:
+                return waiting.persist(partial(self._called, seen, own, waiting))
+            except Compacted:
+                continue
+            except Busy:
+                left = waiting.commit(
+                    Delete(own), when=Key(own).value == _WAITS, otherwise=Get(own)
+                )
+                if left:
+                    raise
+                return _number(left.found.get(own), own)  # just in time
+
+    def _let_go(self, waiting: Waiting) -> Committed:
         """If enough parties are waiting, release those that came first. The last one to arrive
         always notices that there are enough. Return the state of the keys after that."""
         while True:
-            seen = self._db.commit(Get(prefix=f"{self._name}/"))
+            seen = waiting.commit(Get(prefix=f"{self._name}/"))
             ready = [entry for entry in seen.found.values() if entry.value == _WAITS]
             if len(ready) < self._parties:
                 return seen
@@ -93,13 +122,12 @@ class Barrier:
             numbered = [Put(e.key, str(number), lease=e.lease) for number, e in enumerate(first)]
             # Several parties may notice at the same time that enough are waiting. Only the first
             # can number the keys, because they have then changed for the others.
-            with suppress(OutcomeUnknown):  # the next iteration shows what happened
-                self._db.commit(*numbered, when=first)
+            waiting.commit(*numbered, when=first)
 
     def _called(self, seen: Committed, own: str, waiting: Waiting) -> int:
         """Wait until this party's key has a number."""
         entry = seen.found.get(own)
-        with self._db.watch(own, after=seen.revision) as changes:
+        with waiting.db.watch(own, after=seen.revision) as changes:
             while entry is not None and entry.value == _WAITS:
                 entry = (waiting.next(changes)).entry
         return _number(entry, own)

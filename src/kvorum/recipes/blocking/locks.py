@@ -5,9 +5,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
+from typing import Any
 
-from kvorum.client import Change, Client, Compacted, Get, Lost, Watch
-from kvorum.client.arguments import text, whole
+from kvorum.client import Client, Compacted, Get, Lease, Lost
+from kvorum.client.arguments import label, whole
 from kvorum.recipes.blocking.waiting import Waiting
 from kvorum.recipes.places import Place
 
@@ -30,9 +32,9 @@ class Semaphore:
     hundred should wait. Do not create other keys that start with ``name + "/"``.
     """
 
-    def __init__(self, db: Client, name: str, places: int) -> None:
+    def __init__(self, db: Client[Any], name: str, places: int) -> None:
         self._db = db
-        self._name = text("name", name)
+        self._name = label("name", name)
         self._places = whole("places", places, 1)
 
     def take(
@@ -47,6 +49,9 @@ class Semaphore:
         Raises Busy if there is none within `timeout` seconds. By default, this waits indefinitely;
         0 tries once. If the program dies, the place becomes free after `ttl` seconds. If the place
         is lost during the block, `on_lost` is called, and the end of the block raises Lost.
+
+        This keeps waiting through outages. After one that lasts longer than `ttl`, the program
+        continues at the end of the queue.
         """
         line = f"{self._name}/"
         return _turn(
@@ -74,9 +79,9 @@ class ReadWriteLock:
     few hundred should wait. Do not create other keys that start with ``name + "/"``.
     """
 
-    def __init__(self, db: Client, name: str) -> None:
+    def __init__(self, db: Client[Any], name: str) -> None:
         self._db = db
-        self._name = text("name", name)
+        self._name = label("name", name)
 
     def read(
         self,
@@ -105,7 +110,7 @@ class ReadWriteLock:
 
 @contextmanager
 def _turn(
-    db: Client,
+    db: Client[Any],
     own: str,
     others: str,
     *,
@@ -116,31 +121,30 @@ def _turn(
 ) -> Iterator[Place]:
     """Join the queue with a key under the prefix ``own``, and wait until fewer than ``places`` keys
     under ``others`` are older than that key."""
-    waiting = Waiting(own, timeout)
-    with db.lease(ttl=ttl, on_lost=on_lost) as lease:
-        waiting.lease = lease
+    waiting = Waiting(db, f"a place in {own!r}", timeout)
+
+    def line_up(lease: Lease) -> Place:
         key = f"{own}{lease.id:x}"
-        db.put(key, "", lease=lease)
+        waiting.enroll(key, lease)
         while True:
-            line = db.commit(Get(key), Get(prefix=others))
+            line = waiting.commit(Get(key), Get(prefix=others))
             entry = line.found.get(key)
             if entry is None:
                 raise Lost(f"the place in the queue was lost: {key}")
             first = entry.create_revision
             older = {other.key for other in line.found.values() if other.create_revision < first}
             if len(older) < places:
-                break
+                return Place(lease, entry)
             with suppress(Compacted):  # some keys may have been deleted: check again
-                changes = db.watch(prefix=others, after=line.revision)
-                _fewer(changes, older, places, waiting)
-        yield Place(lease, entry)
+                waiting.persist(partial(shorter, older, line.revision))
 
+    def shorter(older: set[str], after: int) -> None:
+        with waiting.db.watch(prefix=others, after=after) as changes:
+            while len(older) >= places:
+                change = waiting.next(changes)
+                # New keys are behind this one in the queue, so only deletions matter.
+                if change.entry is None:
+                    older.discard(change.key)
 
-def _fewer(changes: Watch[Change], keys: set[str], places: int, waiting: Waiting) -> None:
-    """Wait until fewer than ``places`` of the keys are left."""
-    with changes:
-        while len(keys) >= places:
-            change = waiting.next(changes)
-            # New keys are behind this one in the queue, so only deletions matter.
-            if change.entry is None:
-                keys.discard(change.key)
+    with waiting.holding(line_up, ttl, on_lost) as place:
+        yield place

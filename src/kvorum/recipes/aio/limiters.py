@@ -1,0 +1,74 @@
+"""Rate limits that apply to several programs together."""
+
+from __future__ import annotations
+
+from math import ceil
+from time import time
+from typing import Any
+
+from kvorum.client import AsyncClient, Get, Key, Lost, OutcomeUnknown, Put, Unavailable
+from kvorum.client.arguments import label, seconds, whole
+from kvorum.recipes.aio.waiting import Waiting
+
+
+class AsyncRateLimiter:
+    """Allows at most `limit` calls of `wait` in any period of `per` seconds, for all programs
+    together.
+    ::
+
+        mails = AsyncRateLimiter(db, "mails", limit=100, per=3600)
+        await mails.wait()
+        send()
+
+    The calls may come in a burst, and waiting programs are served in no particular order. A call
+    counts from the moment when its request is sent, so a slow response shortens the gap to later
+    calls. If a response is lost, that attempt may count without being used.
+
+    All programs must use the same `limit` and `per`. The hosts' clocks must agree, because a clock
+    that is a second off can shorten the period by a second. Each call needs three requests and
+    leaves a key for `per` seconds, so the limiter is made for up to a few hundred calls per second.
+    Do not create other keys that start with ``name + "/"``.
+    """
+
+    def __init__(self, db: AsyncClient[Any], name: str, limit: int, *, per: float) -> None:
+        self._db = db
+        self._name = label("name", name)
+        self._limit = whole("limit", limit, 1)
+        self._per = seconds("per", per, some=True)
+
+    async def wait(self, *, timeout: float | None = None) -> None:  # noqa: ASYNC109
+        """Wait until the limit allows one more call, even through outages, and count that call.
+
+        Raises Busy, which is a TimeoutError, if that does not happen within `timeout` seconds. By
+        default, this waits indefinitely; 0 checks once.
+        """
+        waiting = Waiting(self._db, f"the rate limit {self._name!r}", timeout)
+        # A ring of ``limit`` slots has the times of the latest calls. This points to the oldest.
+        pointer = Key(f"{self._name}/next")
+        ttl = ceil(self._per)
+        while True:
+            seen = (await waiting.commit(Get(pointer))).found.get(pointer)
+            number = int(seen.value) if seen else 0
+            slot = f"{self._name}/calls/{number}"
+            unchanged = seen or pointer.missing
+            # If another program has just used this slot, it is no longer the oldest.
+            read = await waiting.commit(Get(slot), when=unchanged)
+            oldest = read.found.get(slot)
+            now = time()
+            if oldest and (early := float(oldest.value) + self._per - now) > 0:
+                # If the writer's clock is far ahead, the slot expires before that time.
+                await waiting.pause(min(early, self._per))
+                continue
+            try:
+                if read and await waiting.db.commit(
+                    Put(slot, repr(now), ttl=ttl),
+                    Put(pointer, str((number + 1) % self._limit), ttl=ttl),
+                    when=unchanged,
+                ):
+                    return
+            except Lost:
+                continue  # the request took so long that the slot's lease has expired
+            except (Unavailable, OutcomeUnknown) as error:
+                await waiting.sit_out(error)
+            else:
+                await waiting.back_off()
