@@ -56,6 +56,7 @@ def test_a_member_that_can_be_spared_is_only_silent() -> None:
     [finding] = found("silent", *members)
     assert said(finding) == (
         "n3 is not responding. No response within 1 s. If another member fails, writes will stop."
+        " If its machine is permanently lost, run `kvorumctl member replace n3`."
     )
     assert (finding.severity, finding.member, finding.column) == (pb.WARNING, "n3", "state")
     # Something listens there, so starting it would do nothing.

@@ -8,7 +8,7 @@ from typing import Any
 
 from insight.scenes import NOW, found, look, member, silent
 
-from kvorum.commands.tools.ctl.lastwords import add_local_words
+from kvorum.commands.tools.ctl.local import add_local_words
 from kvorum.common.pb import insightpb as pb
 from kvorum.member.ipc.lastwords import FILE, FILE_SIZE, LastWords, Speaker, encode_file
 from kvorum.sidecar.insight.lastwords import assign_last_words

@@ -154,3 +154,16 @@ def test_doctor_follows_only_urls_that_are_safe_and_mean_the_same_here() -> None
     assert not may_follow("http://10.0.0.2:2379", "https://10.0.0.1:2379")
     assert not may_follow("http://localhost:2379", "http://10.0.0.1:2379")
     assert not may_follow("unix:///run/n2", "http://10.0.0.1:2379")
+
+
+def test_a_member_that_rejects_all_certificates_has_the_wrong_clock() -> None:
+    alert = "TLS failed: sslv3 alert bad certificate"
+    first, rejecting = linked("n1", good(2), bad(3, alert)), silent("n3", alert)
+    assert not found("not-yet-valid", first, linked("n2", good(1), good(3)), rejecting)
+    [finding] = found("not-yet-valid", first, linked("n2", good(1), bad(3, alert)), rejecting)
+    assert (finding.command, finding.on) == ("timedatectl set-ntp true", "n3")
+
+
+def test_a_machine_that_rejects_all_certificates_has_the_wrong_clock() -> None:
+    [finding] = found("not-yet-valid", silent("n1", EARLY), silent("n2", EARLY))
+    assert finding.fault == "This machine's clock is probably wrong."

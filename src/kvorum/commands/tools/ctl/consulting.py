@@ -25,9 +25,9 @@ from kvorum.commands.tools.ctl.insights import (
     silence_of,
     with_flags,
 )
+from kvorum.commands.tools.ctl.local import add_launches, recognize
 from kvorum.commands.tools.ctl.own import OTHER_MEMBERS
 from kvorum.commands.tools.options import Invocation
-from kvorum.commands.up.home import home_here
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.diagnosis import diagnose, revised
 from kvorum.sidecar.insight.rules.scene import Scene, Writability, settled
@@ -58,8 +58,7 @@ class Opinion(NamedTuple):
 
     @property
     def scene(self) -> Scene:
-        now = max((member.last_heard for member in self.found.members), default=0)
-        return Scene(self.found.members, now)
+        return _scene_of(self.found)
 
     @property
     def rank(self) -> tuple[int, bool, int]:
@@ -75,6 +74,10 @@ class Opinion(NamedTuple):
             for member in self.found.members
             if (member.silence or member.secondhand) and member.release != "etcd"
         ]
+
+
+def _scene_of(found: pb.DiagnoseResponse) -> Scene:
+    return Scene(found.members, max((member.last_heard for member in found.members), default=0))
 
 
 class Consultation:
@@ -186,12 +189,17 @@ def diagnosis(call: Invocation) -> pb.DiagnoseResponse:
     consultation = Consultation(call)
     consultation.hold()
     if consultation.opinions:
-        return combined(_of_one_cluster(consultation.opinions, consultation.known))
+        found = combined(_of_one_cluster(consultation.opinions, consultation.known))
+        if add_launches(found.members, os.environ):
+            return revised(found, _scene_of(found))
+        return found
     errors = consultation.errors
     for name, error in errors.items():
         if isinstance(error, Denied) or name == _OUTSIDE:
             raise failure(error, call, code=UNKNOWN)
-    return diagnose(nobody({name: errors[name] for name in consultation.known}))
+    scene = nobody({name: errors[name] for name in consultation.known})
+    recognize(scene.members, os.environ)
+    return diagnose(scene)
 
 
 def _of_one_cluster(opinions: list[Opinion], known: list[str]) -> list[Opinion]:
@@ -235,17 +243,5 @@ def nobody(errors: dict[str, Error]) -> Scene:
             report.secondhand = len(errors) == 1 or "no leader" not in error.message
         else:
             report.silence = silence_of(error)
-            report.launch.CopyFrom(_launch_here(endpoint))
         members.append(report)
     return Scene(members, round(time.time() * 1000))
-
-
-def _launch_here(endpoint: str) -> pb.Launch:
-    """Return how the member at an endpoint was last started, if it is this machine's member."""
-    from kvorum.sidecar.insight.launches import read_launches
-
-    home = home_here(os.environ)
-    access = home.access()
-    is_here = access is not None and access.endpoints == endpoint
-    stored = read_launches(os.path.join(home.data, "member")) if is_here else []
-    return stored[-1].launch if stored else pb.Launch()

@@ -14,7 +14,7 @@ from kvorum.commands.tools.ctl.connection import check_words
 from kvorum.commands.tools.ctl.consulting import UNKNOWN, diagnosis
 from kvorum.commands.tools.ctl.events import FORMATS
 from kvorum.commands.tools.ctl.insights import moment, named
-from kvorum.commands.tools.ctl.lastwords import add_local_words
+from kvorum.commands.tools.ctl.local import add_local_words
 from kvorum.commands.tools.ctl.show import check_format, write, write_json
 from kvorum.commands.tools.options import Invocation
 from kvorum.common.pb import insightpb as pb

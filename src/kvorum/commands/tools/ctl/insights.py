@@ -29,6 +29,7 @@ VISIT: Final = Method(f"{_SERVICE}/Visit", pb.VisitResponse, repeatable=True, lo
 UNKNOWN_METHOD: Final = "UNIMPLEMENTED"
 """The error code of members that run etcd."""
 _UNREACHABLE: Final = re.compile(r"^cannot connect to \S+: (\[Errno -?\d+\] )?")
+_UNVERIFIED: Final = re.compile(r"certificate verify failed: (.*?)\.? \(_ssl")
 _MUTE: Final = "no response in time"
 """The client's error message for a server that accepts connections but sends nothing."""
 
@@ -77,6 +78,8 @@ def silence_of(error: Error) -> str:
     if error.message.startswith("context deadline exceeded"):
         return _MUTE
     why = _UNREACHABLE.sub("", error.message)
+    if rejected := _UNVERIFIED.search(why):
+        return f"its certificate was rejected: {rejected[1]}"
     return "it accepts connections but does not respond" if why == _MUTE else why.lower()
 
 

@@ -87,7 +87,7 @@ def rejoin(learner: pb.MemberReport, members: Iterable[pb.MemberReport]) -> str:
     return f"{mark} && {revive(launch) if launch.by in _TOOLS else start(launch)}"
 
 
-def explain(silent: pb.MemberReport, members: Iterable[pb.MemberReport] = ()) -> str:
+def explain(silent: pb.MemberReport, members: Sequence[pb.MemberReport]) -> str:
     """Return what `remedy` does if that is not obvious, or what to do if there is no command. The
     text is empty or starts with a space."""
     command = remedy(silent, members)
@@ -100,8 +100,12 @@ def explain(silent: pb.MemberReport, members: Iterable[pb.MemberReport] = ()) ->
         )
     if _is_rejected(silent):
         return " Check its certificate, and the clocks of the machines."
-    lost = f"If its machine is permanently lost, run `{replace(silent)}`."
-    return "" if command else f" Start it in the same way as before. {lost}"
+    start_it = "" if command else " Start it in the same way as before."
+    voters = [one for one in members if not one.learner]
+    # A machine that refuses connections still exists, and only a majority can remove a member.
+    if "refused" in silent.silence or 2 * sum(not one.silence for one in voters) <= len(voters):
+        return start_it
+    return f"{start_it} If its machine is permanently lost, run `{replace(silent)}`."
 
 
 def _is_rejected(silent: pb.MemberReport) -> bool:
@@ -122,6 +126,8 @@ def grow(members: Sequence[pb.MemberReport]) -> tuple[str, str]:
     in the same form as `explain`."""
     for one in members:
         if one.learner:
+            if one.launch.has_tokens and not one.silence:  # `kvorum up` promotes its member
+                return "", f" {one.name} will vote as soon as it has copied all data."
             # While it is down or copying data, other findings are about it.
             is_ready = not one.silence and one.behind < MANY_ENTRIES
             return f"kvorumctl member promote {one.id:x}" if is_ready else "", ""
@@ -139,7 +145,9 @@ def renew(member: pb.MemberReport) -> str:
 
 def inviter(members: Iterable[pb.MemberReport]) -> str:
     """Return a member on whose machine join tokens can be made; empty if there is none."""
-    return next((one.name for one in members if one.launch.has_tokens and not one.silence), "")
+    # A learner refuses the requests of its machine's kvorumctl.
+    able = (one for one in members if one.launch.has_tokens and not one.learner)
+    return next((one.name for one in able if not one.silence), "")
 
 
 def largest_files(member: pb.MemberReport) -> str:

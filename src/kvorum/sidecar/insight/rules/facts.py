@@ -50,7 +50,9 @@ def writes(scene: Scene) -> pb.Fact:
     """Can I write?"""
     if not scene.answering:
         asked = f"{members(len(scene.members))} {_was(len(scene.members))} asked"
-        return pb.Fact(severity=pb.FAILING, answer="No member is responding", detail=asked)
+        # Unless the members are known to be down, the fault may lie with the machine that asks.
+        severity = pb.FAILING if scene.writes is Writability.REFUSED else pb.UNKNOWN
+        return pb.Fact(severity=severity, answer="No member is responding", detail=asked)
     refused = _refused(scene)
     if refused:
         return pb.Fact(severity=pb.FAILING, answer="Writes are refused", detail=refused)

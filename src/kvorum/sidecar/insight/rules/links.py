@@ -11,6 +11,9 @@ from kvorum.sidecar.insight.rules.words import listed, sentence
 
 _TOO_EARLY: Final = "not yet valid"
 """Part of OpenSSL's message for a certificate that was issued in the future."""
+_REJECTED: Final = "alert bad certificate"
+"""Part of the message on the other end of such a connection. An expired certificate and an unknown
+CA cause other alerts."""
 
 
 class Break(NamedTuple):
@@ -110,6 +113,7 @@ def too_early(scene: Scene) -> Iterator[pb.Finding]:
     cannot connect."""
     early = [one for one in _failed(scene) if _TOO_EARLY in one.link.error]
     if not early:
+        yield from _rejecting(scene)
         return
     first = early[0]
     # The member that is involved in every failure is the odd one out.
@@ -129,3 +133,32 @@ def too_early(scene: Scene) -> Iterator[pb.Finding]:
             member=name,
             column="clock_offset",
         )
+
+
+def _rejecting(scene: Scene) -> Iterator[pb.Finding]:
+    """Report a machine that rejects the others' certificates, but has no member that could say why.
+    A member does not respond to anybody until it has connected to its cluster."""
+    early = [one.name for one in scene.silent if _TOO_EARLY in one.silence]
+    if early and not scene.answering:
+        yield pb.Finding(
+            severity=pb.FAILING,
+            fault="This machine's clock is probably wrong.",
+            figures=f"It rejects the certificates of {listed(early)} as not yet valid.",
+            command="timedatectl set-ntp true",
+            on="this machine",
+        )
+    rejected = [one for one in _failed(scene) if _REJECTED in one.link.error]
+    for member in scene.silent:
+        sources = sorted({one.source.name for one in rejected if one.target.id == member.id})
+        # If it rejects only one certificate, that certificate may really be bad.
+        if len(sources) > 1:
+            yield pb.Finding(
+                severity=pb.WARNING,
+                fault=f"{member.name}'s clock is probably wrong.",
+                figures=f"It rejects the certificates of {listed(sources)}, as a machine does whose"
+                " clock is so far behind that they are not yet valid.",
+                command="timedatectl set-ntp true",
+                on=member.name,
+                member=member.name,
+                column="clock_offset",
+            )

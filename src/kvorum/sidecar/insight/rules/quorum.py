@@ -106,7 +106,7 @@ def silent(scene: Scene) -> Iterator[pb.Finding]:
         costs = not member.learner and scene.has_majority and not scene.spare
         stops = " If another member fails, writes will stop." if costs else ""
         fault, doubt = f"{member.name} is not responding.", ""
-        # If nobody responds, only addresses are known, and no member can be replaced.
+        # If nobody responds, the endpoints may not even belong to members.
         advice = explain(member, scene.members) if scene.answering else ""
         tried = [
             one.name

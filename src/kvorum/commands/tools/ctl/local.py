@@ -1,0 +1,84 @@
+"""Adds what the files of a member on this machine say to a diagnosis: how each member was started,
+and its own last words. The other members may not know these, or may all be down."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from kvorum.commands.up.home import home_here
+from kvorum.common.pb import insightpb as pb
+from kvorum.member.ipc.lastwords import Speaker, has_run_since, read_file
+from kvorum.sidecar.insight.lastwords import as_message
+from kvorum.sidecar.insight.launches import read_launches
+from kvorum.sidecar.insight.rules.stopped import explain
+
+OF_ETCD: Final = "/var/lib/etcd"
+"""The usual data directory of a member that was migrated from etcd."""
+_THIS_MACHINE: Final = ("localhost", "127.0.0.1", "[::1]", "0.0.0.0", "[::]")
+
+
+def _data_dirs(environ: Mapping[str, str]) -> list[str]:
+    """Return where a member's data may be on this machine. The most specific place comes last."""
+    home = home_here(environ)
+    return list(filter(None, (OF_ETCD, home.folder, home.data, environ.get("ETCD_DATA_DIR"))))
+
+
+def add_launches(members: Iterable[pb.MemberReport], environ: Mapping[str, str]) -> bool:
+    """Complete the launches of members that are not responding, and return whether any has changed.
+    Without a majority, members cannot verify that a user is root, so they hide parts of them."""
+    stored = {
+        one.id: one.launch
+        for data_dir in _data_dirs(environ)
+        for one in read_launches(os.path.join(data_dir, "member"))
+    }
+    lacking = [one for one in members if one.silence and not one.launch.data_dir]
+    known = [one for one in lacking if one.id in stored]
+    for member in known:
+        member.launch.CopyFrom(stored[member.id])
+    return bool(known)
+
+
+def recognize(members: Sequence[pb.MemberReport], environ: Mapping[str, str]) -> None:
+    """Give their IDs, names and launches to members that are only known by an endpoint."""
+    for data_dir in _data_dirs(environ):
+        speaker, _ = read_file(data_dir)
+        stored = read_launches(os.path.join(data_dir, "member"))
+        if speaker is None or not stored:
+            continue
+        # Another cluster may use other ports on the same hosts, unless this member is asked, too.
+        if not any(_is_speaker(member, speaker) for member in members):
+            continue
+        for member in members:
+            host = _address(member.name)[0]
+            there = [one for one in stored if host in (_address(url)[0] for url in one.peer_urls)]
+            # Members on one host cannot be told apart, because only their peer URLs are stored.
+            found = stored[-1:] if _is_speaker(member, speaker) else there
+            if len(found) == 1 and found[0].launch.member:
+                member.id, member.name = found[0].id, found[0].launch.member
+                member.launch.CopyFrom(found[0].launch)
+
+
+def add_local_words(found: pb.DiagnoseResponse, environ: Mapping[str, str]) -> None:
+    """Explain why a member is not responding, if its data directory is on this machine."""
+    for data_dir in _data_dirs(environ):
+        speaker, words = read_file(data_dir)
+        if speaker is None or words is None or has_run_since(speaker, words):
+            continue
+        for member in found.members:
+            if member.silence and _is_speaker(member, speaker):
+                member.last_words.CopyFrom(as_message(words))
+                explain(found.findings, found.members)
+
+
+def _is_speaker(member: pb.MemberReport, speaker: Speaker) -> bool:
+    # If no member responds, the diagnosis has no IDs, and uses the endpoints as names.
+    return member.id == speaker.member or _address(member.name) in map(
+        _address, speaker.client_urls
+    )
+
+
+def _address(url: str) -> tuple[str, str]:
+    host, _, port = url.rpartition("://")[2].rpartition(":")
+    return "localhost" if host in _THIS_MACHINE else host, port
