@@ -166,7 +166,8 @@ interop: setup etcd37
 OPERATORS = $(patsubst %,tests/interop/test_%.py,backups by_ssh first_ten_minutes operating_page pods systemd)
 # Clusters whose leaders change, which spend most of their time waiting.
 FAILOVERS = $(patsubst %,tests/interop/test_%.py,mixed mixed_members patroni)
-OTHER_PARTS := operators clients failovers compared chaos browser
+TROUBLES_TEST = tests/interop/test_troubles.py
+OTHER_PARTS := operators clients failovers troubles compared chaos browser
 
 interop-operators: setup
 	$(PYTEST) $(OPERATORS)
@@ -174,8 +175,12 @@ interop-operators: setup
 interop-failovers: setup
 	$(PYTEST) $(FAILOVERS)
 
+# Check doctor's diagnoses and advice for a few kinds of trouble. For all thirty, use ARGS="-s --interop-long".
+interop-troubles: setup
+	$(PYTEST) $(TROUBLES_TEST) $(ARGS)
+
 interop-clients: setup
-	$(PYTEST) tests/interop $(addprefix --ignore=,$(OPERATORS) $(FAILOVERS))
+	$(PYTEST) tests/interop $(addprefix --ignore=,$(OPERATORS) $(FAILOVERS) $(TROUBLES_TEST))
 
 interop-chaos: setup
 	$(PYTEST) tests/chaos
