@@ -140,7 +140,12 @@ def renew(member: pb.MemberReport) -> str:
     """Return the command that renews a member's own certificate. A member that ``kvorum up``
     created does that whenever it starts."""
     launch = member.launch
-    return revive(launch) if launch.has_tokens and launch.by in _TOOLS else ""
+    if not launch.has_tokens:
+        return ""
+    if launch.pid and launch.command:
+        # `tail` waits until the process has exited, and its ports are free.
+        return f"kill {launch.pid} && tail --pid={launch.pid} -f /dev/null && {launch.command}"
+    return revive(launch) if launch.by in _TOOLS else ""
 
 
 def inviter(members: Iterable[pb.MemberReport]) -> str:
