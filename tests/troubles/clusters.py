@@ -117,10 +117,6 @@ class Cluster(ABC):
                 return f"{member.name}: {error}"
         return ""
 
-    def has_caught_up(self, machine: Machine) -> bool:
-        """Whether a member, which may be a learner, has told the cluster that it is ready."""
-        return any(member.name and self.machine_of(member) is machine for member in self.members())
-
     def machine_of(self, member: Member) -> Machine | None:
         """Return the machine that has both of a member's addresses."""
         for one in self.machines:

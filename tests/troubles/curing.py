@@ -17,6 +17,8 @@ PATIENCE: Final = 25.0
 _DO: Final = re.compile(r"^\s+do: (?P<command>.*?)(?:\s+\(on (?P<on>[^()]*)\))?$")
 _LOOKS: Final = re.compile(r"(systemctl status|journalctl|du|ss|kvorumutl verify) ")
 """Commands that only show something. Their exit code is a result, not a failure."""
+_NOT_YET: Final = "can only promote a learner member which is in sync"
+"""etcd's error for a new member that is still copying data. The operator tries again."""
 STARTS: Final = re.compile(r"(^|[;&|] |[(])(\w+=\S+ )*kvorum( |$)")
 """Commands that run a member in the terminal, and so never exit."""
 
@@ -107,6 +109,9 @@ class Operator:
             wait_for(lambda: command.code is not None or command.output, f"output of `{line}`")
         else:
             command.wait()
+        end = monotonic() + PATIENCE
+        while _NOT_YET in command.output and monotonic() < end:
+            command = machine.start(line).wait()
         allowed = range(126) if _LOOKS.match(line) else (None, 0)
         assert command.code in allowed, f"`{line}` exited with {command.code}:\n{command.output}"
         return command
@@ -129,7 +134,6 @@ class Operator:
             self._paste(new, "systemctl start kvorum")
             (last,) = re.findall(r"kvorumctl member (?:replace|promote) .*", printed)
             (member,) = re.findall(r"Member +(\w+) added", added.output)
-            wait_for(lambda: cluster.has_caught_up(new), "new member", every=0.2)
             self._paste(self._desk, last.replace(" ID", f" {member}"))
         else:
             return
