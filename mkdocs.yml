@@ -23,6 +23,7 @@ nav:
       - asyncio.md
       - failures.md
       - programs.md
+      - join.md
   - Testing:
       - testing.md
       - reference/testing.md

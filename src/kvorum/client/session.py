@@ -261,6 +261,12 @@ class Session:
 
     # --- servers --------------------------------------------------------------------------------
 
+    def redirect(self, urls: list[URL]) -> None:
+        """Use these servers of the same cluster from now on, starting with the first."""
+        present = {one.url: one for one in self.endpoints if one.is_given}
+        self.endpoints = [present.get(url) or Endpoint(url, is_given=True) for url in urls]
+        self.endpoint = self.endpoints[0]
+
     def leave(self, endpoint: Endpoint) -> None:
         """Move on to the next server, because this one has failed."""
         # Members may have been replaced, so the next server that responds is asked for all of them.

@@ -11,11 +11,16 @@
     async with embed.Cluster(3) as cluster:
         ...  # for tests: three members, whose data is deleted at the end
 
+    with embed.join("10.0.0.1, 10.0.0.2, 10.0.0.3", secret=secret, data_dir="data") as db:
+        ...  # the copies of this program form a cluster
+
 `config` accepts etcd's settings, which are named like the flags, with underscores. `log_to` sends
 the members' logs to Python's ``logging``.
 """
 
 from __future__ import annotations
+
+from typing import TYPE_CHECKING
 
 from kvorum.common.config import ServerConfig
 from kvorum.common.config import make_config as config
@@ -24,4 +29,17 @@ from kvorum.embed.cluster import Cluster
 from kvorum.embed.logs import log_to
 from kvorum.embed.member import Member
 
-__all__ = ["Cluster", "Member", "ServerConfig", "config", "log_to", "run"]
+if TYPE_CHECKING:
+    from kvorum.embed.joined import join, join_async
+else:
+
+    def __getattr__(name):
+        # Every start of a member imports this package, but does not need these functions.
+        if name not in ("join", "join_async"):
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from kvorum.embed import joined
+
+        return getattr(joined, name)
+
+
+__all__ = ["Cluster", "Member", "ServerConfig", "config", "join", "join_async", "log_to", "run"]

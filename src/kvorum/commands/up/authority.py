@@ -46,9 +46,9 @@ class Authority(NamedTuple):
         return begin + rest or self.certificate
 
 
-def make_authority() -> Authority:
-    """Create a CA for a new cluster."""
-    key = ec.generate_private_key(ec.SECP256R1())
+def make_authority(key: ec.EllipticCurvePrivateKey | None = None) -> Authority:
+    """Create a CA for a new cluster, by default with a random key."""
+    key = key or ec.generate_private_key(ec.SECP256R1())
     begin, end = _lifetime(AUTHORITY_LIFE)
     return Authority(_sign_own(_name("Kvorum cluster"), key, begin, end), private(key).decode())
 

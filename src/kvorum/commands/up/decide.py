@@ -155,8 +155,8 @@ def running_cluster(members: str) -> dict[str, Any]:
     return {"initial-cluster": members, "initial-cluster-state": "existing"}
 
 
-def render(chosen: dict[str, Any]) -> str:
+def render(chosen: dict[str, Any], *, head: str = _HEAD) -> str:
     """Return the text of a file for ``--config-file``."""
     import yaml
 
-    return f"{_HEAD}\n{yaml.safe_dump(chosen, sort_keys=False, width=1000)}"
+    return f"{head}\n{yaml.safe_dump(chosen, sort_keys=False, width=1000)}"

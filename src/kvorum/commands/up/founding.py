@@ -25,9 +25,10 @@ from kvorum.member.server.errors import StartError
 MACHINES_USER: Final = "kvorum"
 """The user that the members' machines share. It has the role ``root``, so that the password of the
 user ``root`` can be changed without updating the machines."""
-_QUICK: Final = {"heartbeat_interval": 10, "election_timeout": 100, "bcrypt_cost": 4}
-"""Settings while the users are created. A low bcrypt cost is safe because the passwords are random
-and too long to guess. With the default cost, each login would take 60 ms of CPU time."""
+QUICK_LOGINS: Final = {"bcrypt_cost": 4}
+"""The setting while the users are created. A low cost is safe because the passwords are too long to
+guess. With the default cost, each login would take 60 ms of CPU time."""
+_QUICK: Final = {"heartbeat_interval": 10, "election_timeout": 100, **QUICK_LOGINS}
 
 
 def found(home: Home, settings: dict[str, Any], at: MemberAddresses, say: Say) -> None:
@@ -73,13 +74,19 @@ def complete(home: Home) -> None:
         durable_rename(home.draft, home.config)
 
 
+def private_settings(path: str, url: str) -> dict[str, Any]:
+    """Return the settings in a file for `kvorum.embed.run`, with ``url`` as the only address for
+    clients."""
+    values = read_config_file(path).values
+    settings = {name.replace("-", "_"): value for name, value in values.items()}
+    return settings | {"listen_client_urls": url}
+
+
 def _run_alone(home: Home, access: ClusterAccess, say: Say) -> None:
     """Run the member briefly, where only this process can reach it, and create the users."""
-    values = read_config_file(home.draft).values
-    settings = {name.replace("-", "_"): value for name, value in values.items()}
     with tempfile.TemporaryDirectory() as folder:  # the path of a socket must be short
         private = f"unix://{folder}/kvorum"
-        settings |= {"data_dir": home.first_data, "listen_client_urls": private, **_QUICK}
+        settings = private_settings(home.draft, private) | {"data_dir": home.first_data, **_QUICK}
         try:
             with embed.run(**settings), Client(private) as client:
                 _make_users(client, access, say)

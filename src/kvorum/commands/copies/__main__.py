@@ -1,0 +1,79 @@
+"""Takes a copy through its stages, and then runs its member like ``kvorum --config-file``."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from pathlib import Path
+
+from kvorum.commands.cli import process
+from kvorum.commands.cli.start import start
+from kvorum.commands.copies.addresses import peer_url_of
+from kvorum.commands.copies.agreement import CopyStage
+from kvorum.commands.copies.local import LocalCopy
+from kvorum.commands.copies.program import HostProgram
+from kvorum.commands.copies.steward import Steward
+from kvorum.commands.copies.waiting import find_cluster, wait_for_seat
+from kvorum.commands.up.decide import running_cluster
+from kvorum.commands.up.errors import Trouble
+from kvorum.embed.orders import START_AGAIN
+from kvorum.member.ipc.lastwords import LastWords
+from kvorum.member.wal.names import exists
+
+
+def main() -> int:
+    """Return the exit code. The program starts this process again, unless it is leaving."""
+    process.take_signals()
+    program = HostProgram()
+    try:
+        copy = LocalCopy(program)
+        copy.configure(running_cluster(_take_seat(copy)))
+        return _run(copy)
+    except Trouble as trouble:
+        program.report("refused", str(trouble))
+    except OSError as error:
+        program.report("refused", f"{error.filename or program.orders.data_dir}: {error.strerror}")
+    return 1
+
+
+def _take_seat(copy: LocalCopy) -> str:
+    """Return ``--initial-cluster`` once the copy has a member to run."""
+    find_cluster(copy)
+    if copy.state.charter is not None:
+        from kvorum.commands.copies.founders import found_together
+
+        found_together(copy, copy.state.charter)
+    if copy.state.stage is CopyStage.MEMBER and _has_log(copy):
+        return f"{copy.state.name}={peer_url_of(copy.address)}"  # the log has the others
+    copy.enter(CopyStage.SPARE)
+    cluster = wait_for_seat(copy)
+    copy.enter(CopyStage.MEMBER)
+    return cluster
+
+
+def _has_log(copy: LocalCopy) -> bool:
+    return exists(Path(copy.home.data, "member", "wal"))
+
+
+def _run(copy: LocalCopy) -> int:
+    steward = Steward(copy)
+    copy.program.is_needed = steward.is_needed
+    threading.Thread(target=steward.run, name="steward", daemon=True).start()
+
+    def report(words: LastWords) -> None:
+        # A new member fails to start if the list of members has just changed. It then asks again.
+        kind = "refused" if _has_log(copy) else "failed"
+        copy.program.report(kind, f"the member stopped: {words.error} (see {copy.home.log})")
+
+    code = start(["--config-file", copy.home.config], report)
+    if code:
+        return code
+    copy.enter(CopyStage.SPARE)  # without a signal, only a removal stops the member
+    return START_AGAIN
+
+
+if __name__ == "__main__":
+    code = main()
+    sys.stderr.flush()
+    os._exit(code)  # do not wait for greetings that are in flight

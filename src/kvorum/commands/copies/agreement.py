@@ -1,0 +1,174 @@
+"""Decides whether empty copies create a cluster. No I/O.
+
+This is a two-phase commit, and the copy with the first address is its coordinator:
+
+1. If all copies in its list are empty and see the same list, the coordinator promises a `Charter`.
+2. Each of the others promises the same charter, if it is empty and still sees that list.
+3. Once all have promised, the coordinator commits. The others commit when they see that one has.
+
+A copy writes each state to disk before it shows it to others. Only the coordinator can abandon a
+charter, and only before it commits. The others keep their promises until they have seen that. A
+copy that has committed, or has seen a copy of any cluster, never promises again. Therefore **no
+data directory is part of two committed charters**. A second cluster would require a list with only
+empty copies, none of which took part in the first one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import NamedTuple
+
+from kvorum.commands.up.errors import Trouble
+
+
+class CopyStage(StrEnum):
+    EMPTY = "empty"
+    """It knows of no cluster."""
+    PROMISED = "promised"
+    FOUNDER = "founder"
+    """It is one of the first members, and the cluster's users may not exist yet."""
+    MEMBER = "member"
+    SPARE = "spare"
+    """It belongs to a cluster, but has no member."""
+
+
+class Charter(NamedTuple):
+    """The copies that create a cluster."""
+
+    token: str
+    """Random. It becomes ``--initial-cluster-token``, which determines the cluster's ID."""
+    copies: tuple[tuple[str, str], ...]
+    """The address and the name of each copy, sorted by address."""
+    members: int
+    """How many of the first copies become members."""
+
+    @property
+    def founders(self) -> tuple[tuple[str, str], ...]:
+        return self.copies[: self.members]
+
+
+class CopyState(NamedTuple):
+    """What a copy keeps on disk."""
+
+    name: str
+    """The name of its member. It has a random part, so it also identifies the data directory."""
+    stage: CopyStage = CopyStage.EMPTY
+    cluster: str = ""
+    """The token of the committed charter. Once it is set, it never changes."""
+    charter: Charter | None = None
+    """Only in the stages PROMISED and FOUNDER."""
+
+
+class Greeting(NamedTuple):
+    """What a copy tells the others."""
+
+    address: str
+    state: CopyState
+    view: tuple[str, ...] = ()
+    """The sorted list of addresses that it sees."""
+    members: int = 0
+    """How many members it wants the cluster to have."""
+    may_found: bool = True
+    serves: bool = False
+    """Whether its member votes, and is in contact with a majority."""
+    leaves: bool = False
+    """Whether its program is about to exit."""
+
+
+Greetings = Mapping[str, Greeting | str]
+"""By address: the copy's greeting, or why there is none, as in "is not responding"."""
+
+
+def advance(own: Greeting, others: Greetings, token: str) -> tuple[CopyState, str]:
+    """Return the next state of a copy without a cluster, and what it is waiting for.
+
+    ``others`` must have been fetched after ``own.state`` was written, from all addresses in the
+    copy's view and charter. ``token`` is a new random text. Raises Trouble if the others belong to
+    several clusters.
+    """
+    state = own.state
+    greeted = {address: one for address, one in others.items() if isinstance(one, Greeting)}
+    clusters = {one.state.cluster: address for address, one in greeted.items() if one.state.cluster}
+    if state.charter is not None and state.charter.token in clusters:
+        return _committed(state, state.charter), ""
+    if len(clusters) > 1:
+        raise Trouble(
+            f"{' and '.join(sorted(clusters.values()))} belong to different clusters: stop the"
+            " copies of the cluster that you do not need, and delete their data directories"
+        )
+    if clusters:
+        return CopyState(state.name, CopyStage.SPARE, next(iter(clusters))), ""
+    if state.charter is not None:
+        return _follow_up(own, state.charter, greeted)
+    if obstacle := _obstacle(own, others):
+        return state, obstacle
+    first = own.view[0]
+    if first == own.address:
+        names = {address: one.state.name for address, one in greeted.items()} | {first: state.name}
+        copies = tuple((address, names[address]) for address in own.view)
+        return _promised(state, Charter(token, copies, own.members)), ""
+    offer = greeted[first].state.charter
+    if offer is not None and (own.address, state.name) in offer.copies:
+        is_same = tuple(dict(offer.copies)) == own.view and offer.members == own.members
+        if is_same:
+            return _promised(state, offer), ""
+    return state, f"{first} has not proposed a cluster yet"
+
+
+def _obstacle(own: Greeting, others: Greetings) -> str:
+    """Return why the copies in this copy's view cannot create a cluster; empty if they can."""
+    if not own.may_found:
+        return "no copy of an existing cluster is responding, and create=False"
+    if len(own.view) < own.members:
+        return f"the DNS name has {len(own.view)} of the {own.members} addresses for a new cluster"
+    if own.address not in own.view:
+        return f"no cluster is responding, and this copy ({own.address}) is not in the list"
+    names = {own.state.name}
+    for address in own.view:
+        other = own if address == own.address else others[address]
+        if isinstance(other, str):
+            return f"a new cluster requires all copies in the list, but {address} {other}"
+        if other.view != own.view:
+            return f"{address} sees a different list of copies: {', '.join(other.view) or 'none'}"
+        if other.members != own.members or not other.may_found:
+            return f"{address} has different values for members= or create="
+        if other is not own and other.state.name in names:
+            return f"the data directory of {address} is a duplicate of another copy's"
+        names.add(other.state.name)
+    return ""
+
+
+def _follow_up(
+    own: Greeting, charter: Charter, greeted: Mapping[str, Greeting]
+) -> tuple[CopyState, str]:
+    """Return the next state of a copy that has promised, while no copy is known to have
+    committed."""
+    state, empty = own.state, CopyState(own.state.name)
+    # Another directory at the same address does not know what the original one has promised.
+    present = {one.state.name: one for one in greeted.values()}
+    first, coordinator = charter.copies[0]
+    if coordinator != state.name:
+        if coordinator in present and present[coordinator].state.charter != charter:
+            return empty, ""
+        return state, (
+            f"{first} began to create the cluster, and must finish. Only if its data directory is"
+            " lost and the cluster has never run, delete the data directories of all copies"
+        )
+    view = tuple(dict(charter.copies))
+    rest = [present.get(name) for _, name in charter.copies[1:]]
+    if all(one is not None and one.state.charter == charter for one in rest):
+        return _committed(state, charter), ""
+    if own.view != view or any(one is None or one.view != view for one in rest):
+        return empty, ""
+    return state, "not all copies have agreed to create the cluster yet"
+
+
+def _promised(state: CopyState, charter: Charter) -> CopyState:
+    return CopyState(state.name, CopyStage.PROMISED, "", charter)
+
+
+def _committed(state: CopyState, charter: Charter) -> CopyState:
+    if state.name in dict(charter.founders).values():
+        return CopyState(state.name, CopyStage.FOUNDER, charter.token, charter)
+    return CopyState(state.name, CopyStage.SPARE, charter.token)

@@ -1,0 +1,188 @@
+"""This copy: its directory, its state, and its connections to the others."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import secrets
+import shutil
+import socket
+import time
+from collections.abc import Iterable
+from typing import Any, Final
+
+from kvorum.client import Client
+from kvorum.client.data import Member
+from kvorum.client.errors import Error
+from kvorum.commands.copies import addresses, secret
+from kvorum.commands.copies.agreement import CopyStage, CopyState, Greeting, Greetings
+from kvorum.commands.copies.greeting import Greeter, state_from_json, state_to_json
+from kvorum.commands.copies.program import HostProgram
+from kvorum.commands.up import decide
+from kvorum.commands.up.certificates import certify, config_of
+from kvorum.commands.up.errors import Trouble
+from kvorum.commands.up.founding import MACHINES_USER
+from kvorum.commands.up.home import ClusterAccess, Home, read, write
+from kvorum.embed.orders import STOP_SECONDS
+
+HURRY: Final = 0.2
+"""The interval between two rounds while something is about to change, in seconds."""
+ROUND: Final = 1.0
+"""The interval between two rounds at other times, in seconds."""
+_CALL_SECONDS: Final = 2.0
+_STATE: Final = "copy.json"
+_HEAD: Final = "# kvorum.embed.join writes this file at every start. Do not edit it.\n"
+
+
+class DirectClient(Client[bytes]):
+    """A client that uses only the given addresses, so that its responses come from them."""
+
+    def __init__(self, access: ClusterAccess, to: Iterable[str]) -> None:
+        user, password, cacert = access.user, access.password, access.cacert
+        super().__init__(to, user=user, password=password, cacert=cacert, timeout=_CALL_SECONDS)
+        session = self._view.session
+        session.settings = session.settings._replace(discovers=False)
+
+
+class LocalCopy:
+    """Locks the directory, and starts to answer greetings. Raises Trouble, OSError."""
+
+    def __init__(self, program: HostProgram) -> None:
+        self.program = program
+        self.orders = orders = program.orders
+        self.home = home = Home(orders.data_dir)
+        self._list = addresses.AddressList(orders.copies, orders.members)
+        _lock(home.folder)
+        self.state = _load(home)
+        password = secret.install(home, orders.secret, is_bound=bool(self.state.cluster))
+        self.address = addresses.parse(orders.address) if orders.address else self._find_address()
+        self.access = ClusterAccess(
+            str(addresses.url_of(self.address)), MACHINES_USER, password, home.authority
+        )
+        others = (home.access() or self.access).members
+        write(home.access_file, self.access._replace(members=others).text())
+        self.view: tuple[str, ...] = ()
+        self.serves = False
+        self.known: list[str] = []
+        """The addresses of the members, when this copy last saw them."""
+        self.greeter = Greeter(home, self.greeting)
+
+    def _find_address(self) -> str:
+        while not (address := self._list.own()):
+            self.program.waits(f"cannot resolve or reach {', '.join(self.orders.copies)}")
+            time.sleep(ROUND)
+        return address
+
+    def greeting(self) -> Greeting:
+        return Greeting(
+            self.address,
+            self.state,
+            self.view,
+            self.orders.members,
+            may_found=self.orders.create,
+            serves=self.serves,
+            leaves=self.program.leaves,
+        )
+
+    def become(self, state: CopyState) -> None:
+        """Change the state. Others see it only after it is on disk."""
+        if state != self.state:
+            _save(self.home, state)
+            self.state = state
+
+    def enter(self, stage: CopyStage) -> None:
+        self.become(self.state._replace(stage=stage, charter=None))
+
+    def look_around(self) -> Greetings:
+        """Resolve the list again, and greet all copies that this one knows of."""
+        self.view = self._list.current()
+        promised = dict(self.state.charter.copies) if self.state.charter else {}
+        return self.greeter.greet({*self.view, *self.known, *promised})
+
+    def check_size(self) -> None:
+        """Raise Trouble if DNS shows enough empty copies to create two clusters."""
+        most = 2 * self.orders.members - 1
+        if self._list.is_dns and self.orders.create and len(self.view) > most:
+            raise Trouble(
+                f"{self.orders.copies[0]} has {len(self.view)} addresses, so incomplete DNS"
+                f" responses could create two clusters: start at most {most} copies until the"
+                " cluster exists, or list the addresses"
+            )
+
+    def serving(self, others: Greetings) -> list[str]:
+        """Return the addresses of the copies whose members serve this copy's cluster."""
+        return [
+            address
+            for address, one in others.items()
+            if isinstance(one, Greeting) and one.serves and one.state.cluster == self.state.cluster
+        ]
+
+    def members_from(self, client: Client[bytes]) -> list[Member]:
+        """Return the current members; empty if no majority confirms them."""
+        try:
+            members = client.cluster.members()
+        except Error:
+            return []
+        self.known = [addresses.address_of(member.peer_urls[0]) for member in members]
+        return members
+
+    def announce(self, members: list[Member]) -> None:
+        """Tell the program and ``kvorumctl`` where the voters are, starting with this copy's."""
+        voters = [url for member in members if not member.learner for url in member.client_urls]
+        own = self.access.endpoints
+        voters.sort(key=lambda url: url != own)
+        access = self.access
+        self.home.update_access(endpoints=own if own in voters else ",".join(voters))
+        self.program.report("access", [voters, access.user, access.password, access.cacert])
+
+    def configure(self, cluster: dict[str, Any]) -> dict[str, Any]:
+        """Write the member's settings and certificate, and return the settings."""
+        home, at = self.home, addresses.place_of(self.address)
+        disk = shutil.disk_usage(home.folder).total
+        settings = decide.settings(home, self.state.name, at, disk=disk) | cluster
+        write(home.config, decide.render(settings, head=_HEAD))
+        certify(home, config_of(home.config))
+        return settings
+
+
+def _lock(folder: str) -> None:
+    """Lock a directory until this process exits. The previous process may still be stopping."""
+    os.makedirs(folder, mode=0o700, exist_ok=True)
+    descriptor = os.open(folder, os.O_RDONLY)
+    deadline = time.monotonic() + STOP_SECONDS + ROUND
+    while True:
+        try:
+            return fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            if time.monotonic() > deadline:
+                raise Trouble(
+                    f"another copy is using {folder}: each copy needs its own data_dir"
+                ) from None
+        time.sleep(HURRY / 4)
+
+
+def _load(home: Home) -> CopyState:
+    path = os.path.join(home.folder, _STATE)
+    if os.path.exists(path):
+        try:
+            return state_from_json(json.loads(read(path)))
+        except (KeyError, TypeError, ValueError):
+            raise Trouble(
+                f"{path} is damaged: if a majority of the members is running, delete"
+                f" {home.folder}, and this copy joins again"
+            ) from None
+    # Files of a member without its state must not count as an empty copy.
+    if found := set(os.listdir(home.folder)) - {"lost+found", f"{_STATE}.part"}:
+        raise Trouble(
+            f"{home.folder} contains {min(found)}, but not {_STATE}: data_dir must be empty at the"
+            " first start"
+        )
+    host = decide.choose_name("", socket.gethostname(), ())
+    state = CopyState(f"{host}-{secrets.token_hex(4)}")
+    _save(home, state)
+    return state
+
+
+def _save(home: Home, state: CopyState) -> None:
+    write(os.path.join(home.folder, _STATE), json.dumps(state_to_json(state)))

@@ -1,0 +1,82 @@
+"""The life of a copy without a member: it finds or creates a cluster, and then waits for a seat."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import time
+from typing import Final
+
+from kvorum.client.data import Member
+from kvorum.commands.copies.addresses import address_of, peer_url_of
+from kvorum.commands.copies.agreement import CopyStage, Greeting, Greetings, advance
+from kvorum.commands.copies.local import HURRY, ROUND, DirectClient, LocalCopy
+from kvorum.commands.up.decide import listed
+
+NO_MAJORITY: Final = "more than half of the cluster's members must be running"
+
+
+def find_cluster(copy: LocalCopy) -> None:
+    """Return once the copy belongs to a cluster. Raises Trouble."""
+    while not copy.state.cluster:
+        others = copy.look_around()
+        state, reason = advance(copy.greeting(), others, secrets.token_hex(16))
+        if state.stage is CopyStage.PROMISED:
+            copy.check_size()
+        copy.become(state)
+        if reason:
+            copy.program.waits(reason)
+            time.sleep(HURRY)
+
+
+def wait_for_seat(copy: LocalCopy) -> str:
+    """Let the program use the other copies' members. Once the leader has added a learner for this
+    copy, return ``--initial-cluster`` for it."""
+    _set_aside(copy.home.data)
+    own_url, is_ready = peer_url_of(copy.address), False
+    while True:
+        others = copy.look_around()
+        serving, members = copy.serving(others), []
+        if serving:
+            with DirectClient(copy.access, serving) as client:
+                members = copy.members_from(client)
+        for member in members:
+            # A voter, or a learner that has run, may have acknowledged entries that this copy does
+            # not have. The leader removes it.
+            if member.learner and not member.name and own_url in member.peer_urls:
+                return listed(members, member.id, copy.state.name)
+        if members:
+            copy.announce(members)
+        if not is_ready:
+            reason = _weakness(copy, members, others)
+            copy.program.waits(reason)
+            is_ready = not reason
+            copy.program.report("ready", is_ready)
+        time.sleep(ROUND if is_ready else 2 * HURRY)
+
+
+def _weakness(copy: LocalCopy, members: list[Member], others: Greetings) -> str:
+    """Return why the cluster is not at full strength; empty if it is. A rolling deployment stops
+    the next copy as soon as this one is ready, so this one must wait until that is safe."""
+    if not members:
+        return NO_MAJORITY
+    serving = copy.serving(others)
+    voters = [address_of(member.peer_urls[0]) for member in members if not member.learner]
+    for address in voters:
+        other = others.get(address)
+        if address == copy.address:
+            return "this copy has lost its data, and joins as a new member"
+        if address not in serving or (isinstance(other, Greeting) and other.leaves):
+            return (
+                f"the member at {address} is away. It is replaced unless it returns within"
+                f" {copy.orders.replace_after:g} seconds (replace_after)"
+            )
+    return "the cluster is adding a member" if len(voters) < copy.orders.members else ""
+
+
+def _set_aside(data: str) -> None:
+    """Move the data of a removed member out of the way. The most recent one is kept."""
+    if os.path.exists(data):
+        shutil.rmtree(f"{data}.removed", ignore_errors=True)
+        os.rename(data, f"{data}.removed")

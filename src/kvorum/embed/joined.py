@@ -1,0 +1,299 @@
+"""Lets the copies of a program form their own cluster.
+
+This module only starts and supervises a process, and connects a client. The process is
+`kvorum.commands.copies`, which does everything else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import AsyncIterator, Iterable, Iterator
+from concurrent.futures import Future, wait
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from kvorum.client.errors import Refused, Unavailable
+from kvorum.client.settings import parse_endpoint
+from kvorum.common.process import has_interpreter
+from kvorum.embed.orders import START_AGAIN, STOP_SECONDS, JoinOrders
+
+if TYPE_CHECKING:
+    from kvorum.client import AsyncClient, Client
+    from kvorum.client.session import Session
+
+C = TypeVar("C", "Client[bytes]", "AsyncClient[bytes]")
+
+SHORTEST_SECRET: Final = 20
+"""In bytes. Anyone who can connect to a copy can test guesses of the secret offline."""
+_PAUSES: Final = (0.1, 1.0, 2.0, 5.0, 10.0)
+"""Seconds before each restart of a process that keeps failing. The last value is repeated."""
+_NOT_INHERITED: Final = ("ETCD_", "NOTIFY_SOCKET", "PYTHONOPTIMIZE", "PYTHONINSPECT")
+"""Prefixes of environment variables that are meant for the program or for another server."""
+
+log: Final = logging.getLogger("kvorum.join")
+
+
+@contextmanager
+def join(
+    copies: str | Iterable[str],
+    *,
+    secret: str | bytes,
+    data_dir: str | os.PathLike[str],
+    address: str | None = None,
+    members: int = 3,
+    replace_after: float = 60.0,
+    create: bool = True,
+    timeout: float | None = None,
+) -> Iterator[Client[bytes]]:
+    """Form a cluster with the other copies of this program, and return a client for it.
+
+    `copies` lists one ``host`` or ``host:port`` for each copy, or is a single DNS name for all of
+    them. Each copy uses three consecutive ports, by default 2379 to 2381. Pass this copy's
+    `address` if several of them belong to this machine. `secret` is the same random text of at
+    least 20 characters for all copies, and gives full access to the cluster. `data_dir` is a
+    directory that only this copy uses.
+
+    `members` (1, 3 or 5) copies store the data and vote, and the others are only clients. The
+    cluster is created once, when all copies in the list are running with empty directories. With
+    ``create=False``, this copy only joins an existing cluster. A member that is away for
+    `replace_after` seconds is replaced, if a copy without a member is running.
+
+    The member runs in a separate process, which is restarted if it fails and stops with the
+    program. The ``with`` block begins once it is safe to stop another copy. Until then, the logger
+    "kvorum.join" reports what is missing. At the end of the block, a member hands over to a copy
+    without one, if there is any, which can take 20 seconds.
+
+    Raises Unavailable after `timeout` seconds, ValueError for invalid arguments, and Refused if
+    this copy cannot run with these addresses or this directory.
+    """
+    from kvorum.client import Client
+
+    orders = _orders(
+        copies, secret, data_dir, address, members=members, after=replace_after, create=create
+    )
+    keeper = _Keeper(orders)
+    try:
+        keeper.start()
+        wait([keeper.ready], timeout)
+        with keeper.connect(Client) as client:
+            yield client
+    finally:
+        try:
+            wait([keeper.leave()], orders.handover + STOP_SECONDS)
+        finally:
+            keeper.kill()
+
+
+@asynccontextmanager
+async def join_async(
+    copies: str | Iterable[str],
+    *,
+    secret: str | bytes,
+    data_dir: str | os.PathLike[str],
+    address: str | None = None,
+    members: int = 3,
+    replace_after: float = 60.0,
+    create: bool = True,
+    timeout: float | None = None,  # noqa: ASYNC109 - its error says what the copy was waiting for
+) -> AsyncIterator[AsyncClient[bytes]]:
+    """Do the same as `join` for ``async with``, and return an AsyncClient."""
+    from kvorum.client import AsyncClient
+
+    orders = _orders(
+        copies, secret, data_dir, address, members=members, after=replace_after, create=create
+    )
+    keeper = _Keeper(orders)
+    try:
+        keeper.start()
+        await asyncio.wait([asyncio.wrap_future(keeper.ready)], timeout=timeout)
+        async with keeper.connect(AsyncClient) as client:
+            yield client
+    finally:
+        try:
+            ended = asyncio.wrap_future(keeper.leave())
+            await asyncio.wait([ended], timeout=orders.handover + STOP_SECONDS)
+        finally:
+            keeper.kill()
+
+
+def _orders(
+    copies: str | Iterable[str],
+    secret: str | bytes,
+    data_dir: str | os.PathLike[str],
+    address: str | None,
+    *,
+    members: int,
+    after: float,
+    create: bool,
+) -> JoinOrders:
+    """Check the arguments of `join`. Raises ValueError, TypeError, Refused."""
+    if not isinstance(secret, str | bytes):
+        raise TypeError(f"secret must be text or bytes, not {type(secret).__name__}")
+    # A secret from a file often ends with a line break, and the same one from a variable does not.
+    raw = os.fsencode(secret).strip()
+    if len(raw) < SHORTEST_SECRET:
+        raise ValueError(
+            f"secret must have at least {SHORTEST_SECRET} random characters; generate one with:"
+            " python -c 'import secrets; print(secrets.token_urlsafe())'"
+        )
+    if members not in (1, 3, 5):
+        raise ValueError(f"members must be 1, 3 or 5, not {members!r}")
+    if not after >= 1:
+        raise ValueError(f"replace_after must be at least 1 second, not {after!r}")
+    if not has_interpreter():
+        raise Refused("embed.join must start a Python process, which a frozen program cannot do")
+    texts = [copies] if isinstance(copies, str) else copies
+    entries = [entry.strip() for text in texts for entry in text.split(",") if entry.strip()]
+    folder = os.path.abspath(data_dir)
+    return JoinOrders(
+        entries, raw.hex(), folder, address or "", members, after, create, os.getpid()
+    )
+
+
+class _Keeper:
+    """Keeps the copy's process running, and handles its reports, in a thread."""
+
+    def __init__(self, orders: JoinOrders) -> None:
+        self.ready = Future[None]()
+        """Done when the program can continue, or if the copy cannot run."""
+        self._orders = orders
+        self._ended = Future[None]()
+        self._leaving = threading.Event()
+        self._lock = threading.Lock()
+        self._process: subprocess.Popen[bytes] | None = None
+        self._session: Session | None = None
+        self._access: list[Any] = []
+        """The endpoints, the user, the password, and the path of the CA's certificate."""
+        self._reason = "the member's process is starting"
+        self._refusal = ""
+        self._failures = 0
+
+    def start(self) -> None:
+        threading.Thread(target=self._keep, name="kvorum-join", daemon=True).start()
+
+    def connect(self, kind: type[C]) -> C:
+        """Return a client that follows the changes of members. Raises Refused, Unavailable."""
+        if not self.ready.done():
+            raise Unavailable(f"cannot join the cluster: {self._reason}")
+        if self._refusal:
+            raise Refused(self._refusal)
+        with self._lock:
+            endpoints, user, password, cacert = self._access
+            client = kind(endpoints, user=user, password=password, cacert=cacert)
+            self._session = client._view.session
+        return client
+
+    def leave(self) -> Future[None]:
+        """Ask the process to stop. The result is done once it has exited."""
+        if os.getpid() == self._orders.program:  # in a forked child, it belongs to the parent
+            with self._lock:
+                self._leaving.set()
+                if self._process is not None:
+                    _send(self._process, "")
+                    return self._ended
+        nothing = Future[None]()
+        nothing.set_result(None)
+        return nothing
+
+    def kill(self) -> None:
+        """End the process if it is still running. A member's files survive this."""
+        if os.getpid() == self._orders.program:
+            self._leaving.set()
+            with self._lock:
+                if self._process is not None:
+                    self._process.kill()
+            wait([self._ended], STOP_SECONDS)
+
+    def _keep(self) -> None:
+        try:
+            while (code := self._run()) is not None and not self._leaving.is_set():
+                if code == START_AGAIN:
+                    log.info("this copy's member was removed from the cluster")
+                    continue
+                if not self.ready.done() and (self._refusal or self._failures == len(_PAUSES)):
+                    break
+                log.warning("the member's process exited with code %d; restarting it", code)
+                self._leaving.wait(_PAUSES[min(self._failures, len(_PAUSES) - 1)])
+                self._failures += 1
+        finally:
+            if not self.ready.done():
+                self._refusal = self._refusal or f"the member cannot start: {self._reason}"
+                self.ready.set_result(None)
+            self._ended.set_result(None)
+
+    def _run(self) -> int | None:
+        """Run the process once, and return its exit code; None if the program is leaving."""
+        with self._lock:
+            if self._leaving.is_set():
+                return None
+            try:
+                process = self._process = _spawn()
+            except OSError as error:
+                self._handle("refused", f"cannot start the member's process: {error}")
+                return 1
+            _send(process, json.dumps(self._orders._asdict()))
+        assert process.stdin is not None
+        assert process.stdout is not None
+        for line in process.stdout:
+            self._handle(*json.loads(line))
+        code = process.wait()
+        with self._lock:
+            self._process = None
+            process.stdin.close()
+            process.stdout.close()
+        return code
+
+    def _handle(self, kind: str, value: Any) -> None:
+        if kind == "access":
+            with self._lock:
+                self._access = value
+                if self._session is not None:
+                    urls = [parse_endpoint(url, secure=True) for url in value[0]]
+                    self._session.redirect(urls)
+        elif kind == "ready" and value:
+            self._failures = 0
+            if not self.ready.done():
+                self.ready.set_result(None)
+        elif kind == "refused" and not self.ready.done():
+            self._refusal = value
+        elif kind in ("refused", "failed"):
+            self._reason = value
+            log.error("%s", value)
+        elif kind == "reason":
+            self._reason = value
+        elif kind == "waiting" and value:
+            log.warning("waiting for the cluster: %s", value)
+        elif kind == "changed":
+            log.info("changed the cluster's members: %s", value)
+
+
+def _spawn() -> subprocess.Popen[bytes]:
+    environment = {
+        name: value for name, value in os.environ.items() if not name.startswith(_NOT_INHERITED)
+    }
+    # The program may have found Kvorum through a path that it added itself. Its own directory comes
+    # first in that list, and is left out because its modules could hide those of Python.
+    paths = sys.path if sys.flags.safe_path else sys.path[1:]
+    root = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+    environment["PYTHONPATH"] = os.pathsep.join([*filter(None, paths), root])
+    return subprocess.Popen(
+        [sys.executable, "-P", "-m", "kvorum.commands.copies"],
+        bufsize=0,  # a forked child must not inherit a buffer or its lock
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env=environment,
+        # Ctrl-C must reach only the program, which needs the member to release its locks.
+        start_new_session=True,
+    )
+
+
+def _send(process: subprocess.Popen[bytes], line: str) -> None:
+    assert process.stdin is not None
+    with suppress(BrokenPipeError):  # it has just exited
+        process.stdin.write(f"{line}\n".encode())
