@@ -44,9 +44,17 @@ def free_port() -> int:
 
 def two_free_ports() -> int:
     """The first of two, one after the other: for ``kvorum up``."""
-    while not _is_free((port := free_port()) + 1):
-        pass
-    return port
+    return free_ports(2)
+
+
+def free_ports(count: int) -> int:
+    """The first of several consecutive ports."""
+    while True:
+        port = free_port()
+        rest = range(port + 1, port + count)
+        if all(one not in _given and _is_free(one) for one in rest):
+            _given.extend(rest)
+            return port
 
 
 def _is_free(port: int) -> bool:

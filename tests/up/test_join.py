@@ -1,0 +1,241 @@
+"""``embed.join`` with real processes. The longer tests require ``--interop-long``.
+
+To compare with PySyncObj, which is not a dependency, install it into a directory and add that to
+``PYTHONPATH``. Run with ``-s`` to see the figures.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import signal
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import pytest
+from chaos.network import Network, why_not
+from copies import (
+    SECONDS,
+    SECRET,
+    Writer,
+    acknowledged,
+    children_of,
+    kill_all,
+    longest_gap,
+    send,
+    start_all,
+    violations,
+)
+from support.need import allow, need
+from support.ports import free_ports
+from support.seeds import fresh_seed
+from support.wait import wait_for
+
+from kvorum import Refused, Unavailable, embed
+from kvorum.commands.copies.addresses import AddressList, address_of
+
+MakeWriter = Callable[..., Writer]
+
+
+@pytest.fixture
+def long(pytestconfig: pytest.Config) -> None:
+    allow(pytestconfig.getoption("interop_long"), "requires --interop-long")
+
+
+@pytest.fixture
+def network(long: None) -> Iterator[Network]:
+    need(not why_not(), why_not())
+    made = Network(5)
+    yield made
+    made.close()
+
+
+@pytest.fixture
+def writer(tmp_path: Path) -> Iterator[MakeWriter]:
+    made: list[Writer] = []
+
+    def make(library: str = "kvorum", namespace: str = "", **settings: Any) -> Writer:
+        made.append(Writer(tmp_path / str(len(made)), library, namespace, **settings))
+        return made[-1]
+
+    yield make
+    kill_all(made)
+
+
+def addresses(count: int) -> list[str]:
+    return sorted(f"127.0.0.1:{free_ports(3)}" for _ in range(count))
+
+
+def voters(one: Writer) -> set[str]:
+    access = one.home.access()
+    assert access is not None
+    with access.client() as client:
+        members = client.with_options(timeout=SECONDS).cluster.members()
+    return {address_of(member.peer_urls[0]) for member in members if not member.learner}
+
+
+def test_a_spare_replaces_a_killed_copy(writer: MakeWriter) -> None:
+    listed = addresses(4)
+    everyone = [writer(copies=listed, address=one, replace_after=3) for one in listed]
+    start_all(everyone)
+    victim = next(one for one in everyone if one.address in voters(everyone[0]))
+    others = [one for one in everyone if one is not victim]
+    assert len(voters(victim)) == 3
+    shown = [
+        Path(f"/proc/{victim.pids[1]}/{name}").read_bytes() for name in ("cmdline", "environ")
+    ] + [path.read_bytes() for path in Path(victim.home.folder).glob("*.*")]
+    assert not any(form.encode() in b"".join(shown) for form in (SECRET, SECRET.encode().hex()))
+
+    victim.stop(signal.SIGKILL)
+    expected = {one.address for one in others}
+    wait_for(lambda: voters(others[0]) == expected, "a replacement", timeout=SECONDS, every=0.5)
+    assert "promote" in "".join(one.log for one in others)
+    assert not any(violations(everyone).values())
+
+
+def test_arguments_that_cannot_work(tmp_path: Path) -> None:
+    (tmp_path / "data").mkdir()
+    with pytest.raises(ValueError, match="at least 20 random characters"):
+        embed.join("a, b, c", secret="hunter2", data_dir=tmp_path).__enter__()
+    with pytest.raises(Refused, match="data_dir must be empty at the first start"):
+        embed.join("a, b, c", secret=SECRET, data_dir=tmp_path).__enter__()
+
+
+def test_a_dns_name_is_resolved_every_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    ips = ["203.0.113.9"]
+
+    def resolve(host: str, *_: object, **__: object) -> list[object]:
+        return [(0, 0, 0, "", (ip, 0)) for ip in (ips if host == "app" else [host])]
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    listed = AddressList(["app:7000"], 3)
+    assert listed.current() == ("203.0.113.9:7000",)
+    ips += ["2001:db8::1", "127.0.0.1"]
+    assert listed.current() == ("127.0.0.1:7000", "203.0.113.9:7000")
+    assert listed.own() == "127.0.0.1:7000"
+
+
+@pytest.mark.usefixtures("long")
+def test_one_copy_with_forks_failures_and_asyncio(tmp_path: Path) -> None:
+    name = f"localhost:{free_ports(3)}"
+    settings: dict[str, Any] = {"data_dir": tmp_path, "members": 1, "secret": SECRET}
+    before = set(children_of(os.getpid()))
+    with pytest.raises(Unavailable, match="create=False"):
+        embed.join(name, create=False, timeout=8, **settings).__enter__()
+    joining = embed.join(name, **settings)
+    with joining as db:
+        if not (child := os.fork()):
+            try:
+                db.put("from", "the child")
+                joining.__exit__(None, None, None)
+            finally:
+                os._exit(0)
+        os.waitpid(child, 0)
+        (member,) = set(children_of(os.getpid())) - before
+        os.kill(member, signal.SIGKILL)
+        assert db.with_options(timeout=SECONDS).get("from")
+    with pytest.raises(Refused, match="a different secret"):
+        embed.join(name, **settings | {"secret": SECRET * 2}).__enter__()
+
+    async def read() -> str:
+        async with embed.join_async(name, create=False, **settings) as db:
+            return (await db.get("from", default="")).text
+
+    assert asyncio.run(read()) == "the child"
+    assert set(children_of(os.getpid())) == before
+
+
+@pytest.mark.usefixtures("long")
+def test_new_addresses_and_empty_directories(writer: MakeWriter, reference: Any) -> None:
+    """A deployment starts each new copy before it stops an old one. Nothing is replaced by time."""
+    listed = addresses(7)
+    old = [writer(copies=listed[:3], address=one, replace_after=600) for one in listed[:3]]
+    new = [writer(copies=listed, address=one, replace_after=600) for one in listed[3:6]]
+    start_all(old)
+    old[0].stop(signal.SIGKILL)
+    old[0].settings |= {"copies": listed, "address": listed[6]}
+    start_all(old[:1])
+    assert voters(old[0]) == {listed[6], *listed[1:3]}
+    kill_all(old[1:2])
+    old[1].wipe()
+    start_all(old[1:2])
+    for leaving, coming in zip(old, new, strict=True):
+        start_all([coming])
+        leaving.stop()
+    assert voters(new[0]) == set(listed[3:6])
+    start_all(old[:1])  # it knows none of the present members
+    assert not any(violations(old + new).values())
+    variables = Path(new[0].home.access_file).read_text().split()
+    command = ["env", *variables, str(reference.etcdctl), "put", "a", "b"]
+    assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == "OK\n"
+
+
+def restart_all(everyone: list[Writer], _: random.Random) -> float:
+    kill_all(everyone)
+    began = time.monotonic()
+    start_all(everyone)
+    return longest_gap(everyone, began)
+
+
+def deploy(everyone: list[Writer], pick: random.Random) -> float:
+    began = time.monotonic()
+    for one in pick.sample(everyone, len(everyone)):
+        one.stop()
+        one.start()
+        one.next_line("ready")
+    return longest_gap(everyone, began)
+
+
+def kill_two(everyone: list[Writer], pick: random.Random) -> float:
+    began, (first, second, *rest) = time.monotonic(), pick.sample(everyone, len(everyone))
+    kill_all([first])
+    second.stop(signal.SIGKILL)
+    for one in rest:
+        one.writes()
+    start_all([first, second])
+    return longest_gap(everyone, began)
+
+
+def pause_two(everyone: list[Writer], pick: random.Random) -> float:
+    began = time.monotonic()
+    pids = [pid for one in pick.sample(everyone, 2) for pid in one.pids]
+    send(pids, signal.SIGSTOP)
+    time.sleep(pick.uniform(5.5, 6.5))  # longer than writes may fail
+    send(pids, signal.SIGCONT)
+    for one in everyone:
+        one.writes()
+    return longest_gap(everyone, began)
+
+
+@pytest.mark.parametrize("library", ["kvorum", "pysyncobj"])
+def test_five_copies(
+    library: str, network: Network, writer: MakeWriter, pytestconfig: pytest.Config
+) -> None:
+    allow(find_spec(library) is not None, f"{library} is not installed")
+    listed = [f"{place.peer}:2379" for place in network.places]
+    everyone = [
+        writer(library, place.namespace, copies=listed, address=address, members=5)
+        for place, address in zip(network.places, listed, strict=True)
+    ]
+    seed = pytestconfig.getoption("chaos_seed") or fresh_seed()
+    print(f"--chaos-seed {seed}")
+    pick = random.Random(seed)
+    events = [restart_all] * 10 + [deploy] * 5 + [kill_two] * 5 + [pause_two] * 5
+    pick.shuffle(events)
+    start_all(everyone)
+    gaps: dict[str, list[float]] = {}
+    for event in events:
+        gaps.setdefault(event.__name__, []).append(round(event(everyone, pick), 1))
+    found = violations(everyone)
+    print(f"\n{library}: {len(acknowledged(everyone))} writes, {found}")
+    for name, seconds in sorted(gaps.items()):
+        print(f"  seconds without writes, {name}: {sorted(seconds)}")
+    if library == "kvorum":
+        assert not any(found.values())
+        assert max(map(max, gaps.values())) <= 5
