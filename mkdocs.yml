@@ -22,6 +22,7 @@ nav:
       - recipes.md
       - asyncio.md
       - failures.md
+      - embedding.md
       - programs.md
       - join.md
   - Testing:

@@ -23,6 +23,7 @@ from typing import Any, Final
 
 import lmdb
 
+from kvorum.common import threads
 from kvorum.member.api.rpc import watch
 from kvorum.member.backend import check, image, worker
 from kvorum.member.bootstrap import rescue
@@ -124,7 +125,7 @@ def _stand_ins(world: World, system: System) -> dict[int, tuple[object, object]]
         (threading.Thread, system.threading.Thread),
         (threading.Event, system.threading.Event),
         (random.SystemRandom, _randoms(world)),
-        (concurrent.futures.ThreadPoolExecutor, Executor),
+        (threads.ThreadPool, Executor),
         (diskthread.DiskThread, _disk_threads(world)),
         (kernelsync.KernelSync, _kernel_syncs(world, system)),
         (worker.Worker, _workers(world)),
@@ -165,10 +166,10 @@ def _randoms(world: World) -> Callable[[], random.Random]:
 
 
 class Executor:
-    """``ThreadPoolExecutor``: for the loop it only stands for a name; what is submitted to it
+    """``ThreadPool``: for the loop it only stands for a name; what is submitted to it
     directly is done at once."""
 
-    def __init__(self, workers: int = 1, thread_name_prefix: str = "") -> None:
+    def __init__(self, size: int | None, name: str) -> None:
         pass
 
     def submit(self, work: Callable[..., Any], *arguments: Any) -> concurrent.futures.Future[Any]:

@@ -40,7 +40,7 @@ def test_every_default_may_be_given() -> None:
         ),
         ("advertise_client_urls", parse_urls("http://a:1")[0], parse_urls("http://a:1")),
         ("cors", ["http://b:1", "http://a:1"], ("http://a:1", "http://b:1")),
-        ("log_outputs", "stderr,a.log", ("a.log", "stderr")),
+        ("log_outputs", "stderr,/a.log", ("/a.log", "stderr")),
         ("cors", "http://b:1,http://a:1", ("http://a:1", "http://b:1")),
         ("feature_gates", "PriorityRequest=true", parse_gates("PriorityRequest=true")),
         ("watch_progress_notify_interval", 60, 60.0),
@@ -89,8 +89,8 @@ def test_a_member_advertises_what_it_listens_at() -> None:
     assert "0.0.0.0" not in addresses(make_config(listen_client_urls="http://0.0.0.0:1"))[1]
 
 
-def test_only_a_member_with_known_peers_needs_a_fixed_peer_port() -> None:
-    assert addresses(make_config())[2:4] == ("http://127.0.0.1:0", "http://127.0.0.1:0")
+def test_only_a_member_with_known_peers_needs_a_peer_port() -> None:
+    assert addresses(make_config())[2:4] == ("", "http://127.0.0.1:0")
     for known in (
         {"initial_cluster": "default=http://localhost:2380"},
         {"initial_advertise_peer_urls": "http://localhost:2380"},
@@ -100,8 +100,25 @@ def test_only_a_member_with_known_peers_needs_a_fixed_peer_port() -> None:
         assert addresses(make_config(**known))[2:4] == ("http://localhost:2380",) * 2
 
 
+def test_relative_paths_are_resolved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    made = make_config(
+        wal_dir="../wal",
+        log_outputs="stderr,a.log",
+        auth_token="jwt,priv-key=key,sign-method=RS256",
+        listen_client_urls="unix://socket",
+        trusted_ca_file="ca.pem",
+    )
+    assert (made.data_dir, made.wal_dir) == (f"{tmp_path}/default.etcd", f"{tmp_path}/../wal")
+    assert made.log_outputs == (f"{tmp_path}/a.log", "stderr")
+    assert made.auth_token == f"jwt,priv-key={tmp_path}/key,sign-method=RS256"
+    assert addresses(made)[0] == f"unix://{tmp_path}/socket"
+    assert (made.trusted_ca_file, made.cert_file) == (f"{tmp_path}/ca.pem", "")
+
+
 def test_any_free_port() -> None:
-    made = make_config(listen_client_urls="http://127.0.0.1:0,http://[::1]:0", name="a")
+    clients = "http://127.0.0.1:0,http://[::1]:0"
+    made = make_config(listen_client_urls=clients, listen_peer_urls="http://127.0.0.1:0", name="a")
     assert addresses(made)[2] == "http://127.0.0.1:0"
     taken = {
         "listen_client_urls": parse_urls("http://127.0.0.1:11,http://[::1]:12"),

@@ -111,13 +111,14 @@ async def started(config: ServerConfig) -> tuple[Member, Client]:
 @asynccontextmanager
 async def member_on(config: ServerConfig) -> AsyncIterator[tuple[Member, Client]]:
     """A member that serves and has come to rest, and a client of it."""
-    async with here(config) as member:
+    # Tests make members fail on purpose, which leaving an ``async with`` block would raise.
+    member, client = await started(config)
+    try:
         await until(lambda: member.server.state.cluster.version)
-        client = Client(config)
-        try:
-            yield member, client
-        finally:
-            await client.close()
+        yield member, client
+    finally:
+        await client.close()
+        await member.stop()
 
 
 @asynccontextmanager

@@ -23,6 +23,7 @@ from contextlib import suppress
 from io import BufferedReader, RawIOBase
 from typing import IO, Any, Final, NamedTuple
 
+from kvorum.common.forks import NO_FORK, PRIVATE
 from kvorum.common.log import get_logger
 from kvorum.common.process import stat_fields
 
@@ -146,14 +147,18 @@ class Helper:
 
 def start(module: str, *arguments: str, **options: Any) -> subprocess.Popen[bytes]:
     """Start ``python -m MODULE ARGUMENTS``. Raises OSError."""
-    return subprocess.Popen(
-        [sys.executable, "-m", module, *arguments],
-        # Its own process group keeps a Ctrl-C in the terminal from reaching it. It stays in this
-        # session, because Linux gives each session an equal share of the CPU, whatever the
-        # priorities of its processes ("The autogroup feature" in sched(7)).
-        process_group=0,
-        **options,
-    )
+    # `Popen` waits until a pipe is closed, which a child that is forked meanwhile would keep open.
+    with NO_FORK:
+        process = subprocess.Popen(
+            [sys.executable, "-m", module, *arguments],
+            # Its own process group keeps a Ctrl-C in the terminal from reaching it. It stays in
+            # this session, because Linux gives each session an equal share of the CPU, whatever the
+            # priorities of its processes ("The autogroup feature" in sched(7)).
+            process_group=0,
+            **options,
+        )
+        PRIVATE.update(filter(None, (process.stdin, process.stdout, process.stderr)))
+    return process
 
 
 def reap(process: subprocess.Popen[bytes]) -> None:

@@ -12,6 +12,7 @@ second, only every hundredth further occurrence is written.
 from __future__ import annotations
 
 import json
+import os
 import sys
 import threading
 import time
@@ -90,6 +91,10 @@ class Log:
     def dropped(self) -> int:
         """The number of lines lost because a sink failed."""
         return sum(sink.dropped for sink in self.sinks)
+
+    def after_fork(self) -> None:
+        """Replace the lock, because the thread that held it does not exist in a forked child."""
+        self._lock = threading.RLock()
 
     def replace(self, sinks: list[Sink]) -> None:
         """Use these sinks from now on, and close the current ones."""
@@ -335,6 +340,7 @@ def encode_console(
 
 
 _default = Log()
+os.register_at_fork(after_in_child=_default.after_fork)
 _root = Logger(_default)
 
 

@@ -8,6 +8,8 @@
     with embed.run(data_dir="data", listen_client_urls="http://127.0.0.1:0") as member:
         print(member.client_url)  # in any other program; port 0 picks a free port
 
+    member = embed.start(data_dir="data")  # without a with block; stop it with member.stop()
+
     async with embed.Cluster(3) as cluster:
         ...  # for tests: three members, whose data is deleted at the end
 
@@ -24,7 +26,7 @@ from typing import TYPE_CHECKING
 
 from kvorum.common.config import ServerConfig
 from kvorum.common.config import make_config as config
-from kvorum.embed.blocking import run
+from kvorum.embed.blocking import BackgroundMember, run, start
 from kvorum.embed.cluster import Cluster
 from kvorum.embed.logs import log_to
 from kvorum.embed.member import Member
@@ -42,4 +44,15 @@ else:
         return getattr(joined, name)
 
 
-__all__ = ["Cluster", "Member", "ServerConfig", "config", "join", "join_async", "log_to", "run"]
+__all__ = [
+    "BackgroundMember",
+    "Cluster",
+    "Member",
+    "ServerConfig",
+    "config",
+    "join",
+    "join_async",
+    "log_to",
+    "run",
+    "start",
+]

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Self, Unpack
 
 from kvorum.common.config import make_config
-from kvorum.embed.member import Member
+from kvorum.embed.member import Member, note_failure
+from kvorum.member.server.errors import MemberRemoved
 
 if TYPE_CHECKING:
-    from tempfile import TemporaryDirectory
-
     from kvorum.common.config.given import Settings
 
 
@@ -30,7 +33,8 @@ class Cluster:
         if own:
             raise TypeError(f"the cluster sets {', '.join(sorted(own))} for each member")
         settings.setdefault("listen_client_urls", "http://127.0.0.1:0")
-        self._folder: TemporaryDirectory[str] | None = None
+        settings.setdefault("listen_peer_urls", "http://127.0.0.1:0")
+        self._delete_folder: Callable[[], object] = lambda: None
         self.members: list[Member] = []
         """All members, in the order of their names."""
         for number in range(size):
@@ -46,8 +50,15 @@ class Cluster:
         await self.start()
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
+        """Stop the cluster, and raise the failure of a member, like `Member` does. Removing a
+        member from the cluster does not count."""
         await self.stop()
+        for failure in (member.failure for member in self.members):
+            if failure is not None and not isinstance(failure, MemberRemoved):
+                if error is None:
+                    raise failure
+                note_failure(error, failure)
 
     async def start(self) -> None:
         """Start all members. If one fails, stop them all and raise the exceptions of
@@ -68,23 +79,40 @@ class Cluster:
     def _prepare(self) -> None:
         """Bind the ports of all members, because each member must know those of the others before
         it starts."""
-        from tempfile import TemporaryDirectory  # not needed by the `kvorum` command
+        from tempfile import mkdtemp  # not needed by the `kvorum` command
 
-        self._folder = TemporaryDirectory(prefix="kvorum-")
+        parent = mkdtemp(prefix="kvorum-")
+        self._delete_folder = weakref.finalize(self, _delete, parent, os.getpid())
         for member in self.members:
             member.bind()
         whole = ",".join(member.config.initial_cluster for member in self.members)
         for member in self.members:
-            folder = str(Path(self._folder.name, member.config.name))
+            folder = str(Path(parent, member.config.name))
             member.config = replace(member.config, initial_cluster=whole, data_dir=folder)
 
     async def stop(self) -> None:
         """Stop all members and delete their data. Then raise the exceptions of `Member.stop`, if
         there were any."""
-        stops = (member.stop() for member in self.members)
-        ends = await asyncio.gather(*stops, return_exceptions=True)
-        if self._folder is not None:
-            self._folder.cleanup()
+        try:
+            ends = await asyncio.gather(
+                *(member.stop() for member in self.members), return_exceptions=True
+            )
+        except asyncio.CancelledError:
+            # A task that is cancelled before its first step has not stopped its member.
+            for member in self.members:
+                with suppress(asyncio.CancelledError):
+                    await member.stop()
+            raise
+        finally:
+            self._delete_folder()
         for end in ends:
             if end is not None:
                 raise end
+
+
+def _delete(folder: str, process: int) -> None:
+    """Delete the data of a cluster, unless this is a forked child: its parent still uses it."""
+    from shutil import rmtree  # not needed by the `kvorum` command
+
+    if os.getpid() == process:
+        rmtree(folder, ignore_errors=True)

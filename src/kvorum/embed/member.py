@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
@@ -11,6 +11,7 @@ from kvorum.common.config import ServerConfig
 from kvorum.common.config.logs import configure_log
 from kvorum.common.config.ports import with_ports
 from kvorum.common.failures import counted
+from kvorum.common.forks import NO_FORK, PRIVATE
 from kvorum.common.gotext import size_text
 from kvorum.common.h2.server import GrpcServer, HttpHandler, Method
 from kvorum.common.h2.server.http import WantsSource, refuse_size
@@ -18,6 +19,8 @@ from kvorum.common.log import get_logger
 from kvorum.common.net.dialer import Dialer
 from kvorum.common.process import has_interpreter
 from kvorum.common.telemetry import Telemetry
+from kvorum.embed.forks import Claim
+from kvorum.embed.green import refuse_green_threads
 from kvorum.member.api.gateway.lazy import PREFIX, LazyGateway
 from kvorum.member.api.http.service import HttpService
 from kvorum.member.api.listeners import Bound, Listeners
@@ -44,6 +47,7 @@ if TYPE_CHECKING:
 
 RECOVERIES: Final = 3
 """How many damaged files a start replaces before it gives up."""
+_INTERRUPTS: Final = (KeyboardInterrupt, SystemExit)
 
 lg = get_logger()
 
@@ -54,7 +58,7 @@ class Member:
     as fast with uvloop.
 
     If a setting contains port 0, the member picks a free port. After `start`, ``config`` contains
-    that port.
+    that port. If the member fails, leaving its ``async with`` block raises the error.
     """
 
     def __init__(self, config: ServerConfig) -> None:
@@ -79,6 +83,10 @@ class Member:
         self._tracing: Tracing | None = None
         self._takes_upgrade: WantsSource | None = None
         self._refuse_size = refuse_size
+        self._claim: Claim | None = None
+        self._released: asyncio.Future[None] | None = None
+        self._guard: asyncio.Task[None] | None = None
+        self._stopping: asyncio.Task[None] | None = None
 
     @property
     def server(self) -> Server:
@@ -91,12 +99,24 @@ class Member:
         """The URL at which clients on this machine can reach the member. Valid after `start`."""
         return str(self.config.listen_client_urls[0].for_neighbours)
 
+    @property
+    def failure(self) -> BaseException | None:
+        """The error that keeps the member from continuing, or None."""
+        if self._server is None or not self._server.failure.done():
+            return None
+        return self._server.failure.result()
+
     async def __aenter__(self) -> Self:
         await self.start()
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
+        """Stop the member, and raise ``failure`` unless the block has raised its own exception."""
         await self.stop()
+        if error is not None:
+            note_failure(error, self.failure)
+        elif self.failure is not None:
+            raise self.failure
 
     def bind(self) -> None:
         """Bind the member's addresses before `start`, which otherwise does it. Use this if members
@@ -105,6 +125,11 @@ class Member:
 
         Raises StartError if an address is not available.
         """
+        with NO_FORK:
+            self._claim = self._claim or Claim(lambda: self.config, (self._clients, self._peers))
+            self._bind()
+
+    def _bind(self) -> None:
         config, clients = self.config, self._clients
         self._bound = {
             "listen_client_urls": clients.bind(config.listen_client_urls, shared=True),
@@ -129,6 +154,7 @@ class Member:
         Everything is closed again in that case.
         """
         try:
+            refuse_green_threads()
             configure_log(self.config)
             if self.config.memory_mlock:
                 lock_memory()
@@ -146,7 +172,9 @@ class Member:
                 self.bind()
             config, bound = self.config, self._bound
             security = self._security = Security(config)
-            self._http = HttpClient(Dialer(security.dialing, source=config.local_address))
+            self._http = HttpClient(
+                Dialer(security.dialing, source=config.local_address, opened=PRIVATE.add)
+            )
             await self._open_or_recover(bound["listen_peer_urls"], security.peers)
             http = HttpService(self.server, self.telemetry)
             # This comes before the member is ready, as in etcd: a supervisor must see that a member
@@ -169,13 +197,18 @@ class Member:
                 acceptor=acceptor,
             )
             await self._serve(plain, {}, http.handle, traffic="http", acceptor=acceptor)
+            self._begin_serving()
         except BaseException as why:
             try:
                 await self.stop()
             except (WALError, BackendError) as error:
                 lg.warn("failed to stop after a failed start", error=error)
             raise why
+
+    def _begin_serving(self) -> None:
         self._health.set_serving(True)
+        self._released = asyncio.get_running_loop().create_future()
+        self._guard = asyncio.ensure_future(self._stop_with_the_loop(self._released))
         if self.keeps_sidecar:
             self.server.sidecar.keep()
 
@@ -225,7 +258,14 @@ class Member:
 
     async def _open(self, http: HttpClient, peers: Bound, acceptor: Acceptor | None) -> None:
         booted = await bootstrap(self.config, asyncio.get_running_loop(), http)
-        await self._start_server(booted, http, peers, acceptor)
+        before = self._server
+        try:
+            await self._start_server(booted, http, peers, acceptor)
+        except BaseException:
+            if self._server is before:  # otherwise, the new server owns the files
+                with closing(booted.backend):
+                    booted.wal.close()
+            raise
 
     async def _start_server(
         self, booted: Booted, http: HttpClient, peers: Bound, acceptor: Acceptor | None
@@ -296,9 +336,46 @@ class Member:
     async def stop(self) -> None:
         """Give running calls a moment to finish, write everything to disk, and stop.
 
+        If the caller is cancelled, the cancellation takes effect once the member has stopped. In a
+        forked child, this does nothing.
+
         Raises WALError or BackendError if something could not be written to disk. Everything is
         closed nevertheless.
         """
+        if self._claim is not None and self._claim.is_inherited:
+            return
+        cancelled = None
+        while True:
+            if self._stopping is None or self._stopping.done():
+                self._stopping = asyncio.ensure_future(self._stop())
+            stopping = self._stopping
+            while not stopping.done():
+                try:
+                    await asyncio.wait((stopping,))
+                except asyncio.CancelledError as error:
+                    cancelled = error
+            # Try again if the task itself was interrupted, which happens when the loop shuts down.
+            if not (stopping.cancelled() or isinstance(stopping.exception(), _INTERRUPTS)):
+                break
+        stopping.result()
+        if cancelled is not None:
+            raise cancelled
+
+    async def _stop_with_the_loop(self, released: asyncio.Future[None]) -> None:
+        """Stop the member if the event loop shuts down first, which cancels all tasks.
+
+        A second Ctrl-C causes this, and may have interrupted the member in the middle of a change.
+        So it counts as a failure: nothing more is committed, and the next start replays the log.
+        """
+        try:
+            await released
+        except asyncio.CancelledError:
+            if self._claim is not None and not self._claim.is_inherited:
+                self.server.reactions.failed(RuntimeError("the event loop is shutting down"))
+                await self.stop()
+            raise
+
+    async def _stop(self) -> None:
         self._health.set_serving(False)
         if self._interceptors is not None:
             self._interceptors.close()
@@ -307,20 +384,28 @@ class Member:
         # The stack runs its functions from last to first, even if one of them raises an error. So
         # clients' calls finish first, then the server stops, and finally the connections to other
         # members are closed.
-        async with AsyncExitStack() as closing:
+        async with AsyncExitStack() as steps:
+            steps.push_async_callback(self._release)
             if self._tracing is not None:
-                closing.push_async_callback(asyncio.to_thread, self._tracing.close)
+                steps.push_async_callback(asyncio.to_thread, self._tracing.close)
             if self._security is not None:
-                closing.callback(self._security.close)
-            closing.callback(self._clients.close)
+                steps.callback(self._security.close)
+            steps.callback(self._clients.close)
             if self._http is not None:
-                closing.push_async_callback(self._http.close)
-            closing.callback(self._peers.close)
-            closing.push_async_callback(self._peers.drain)
+                steps.push_async_callback(self._http.close)
+            steps.callback(self._peers.close)
+            steps.push_async_callback(self._peers.drain)
             if self._server is not None:
-                closing.push_async_callback(self._server.stop)
-            closing.push_async_callback(self._clients.drain)
+                steps.push_async_callback(self._server.stop)
+            steps.push_async_callback(self._clients.drain)
         lg.info("closed etcd server", name=self.config.name, data_dir=self.config.data_dir)
+
+    async def _release(self) -> None:
+        claim, self._claim = self._claim, None
+        if self._released is not None and not self._released.done():
+            self._released.set_result(None)
+        if claim is not None:
+            await claim.release()
 
     async def abdicate(self) -> None:
         """After `wait_fatal` has returned, disconnect all clients and hand over leadership."""
@@ -330,6 +415,12 @@ class Member:
     async def wait_fatal(self) -> BaseException:
         """Wait until the member fails while running, and return the error."""
         return await asyncio.shield(self.server.failure)
+
+
+def note_failure(error: BaseException, failure: BaseException | None) -> None:
+    """Add a member's failure to the traceback of another error, which it has probably caused."""
+    if failure is not None and failure is not error:
+        error.add_note(f"The embedded member has failed: {type(failure).__name__}: {failure}")
 
 
 async def _defragment(server: Server, threshold: int) -> None:

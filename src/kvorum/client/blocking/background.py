@@ -43,7 +43,7 @@ class Background:
             args=(self._loop, self.transport, self._over, weakref.ref(self)),
             name="kvorum-client",
             # At the end of a program, Python waits for all other threads, and only then calls
-            # `_end_all`, which stops this one.
+            # `end_all`, which stops this one.
             daemon=True,
         )
         self._thread.start()
@@ -177,7 +177,7 @@ def _end(thread: threading.Thread) -> None:
 
 
 @atexit.register
-def _end_all() -> None:
+def end_all() -> None:
     """Stop all threads of clients before the interpreter kills them."""
     for thread in list(_running):
         if thread.is_alive():  # in a fork they are not, because they belong to the parent

@@ -3,6 +3,7 @@ minimum, and replaces the same values as etcd."""
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Mapping
 from dataclasses import replace
@@ -10,8 +11,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Unpack
 
 from kvorum.common.config.check import check
 from kvorum.common.config.faults import ConfigError
+from kvorum.common.config.paths import with_absolute_paths
 from kvorum.common.config.server import ADVERTISED, ServerConfig, all_settings, cluster_of_one
-from kvorum.common.net.urls import URL
+from kvorum.common.net.urls import NO_PEER_URL, URL
 
 if TYPE_CHECKING:
     from kvorum.common.config.given import Settings
@@ -20,6 +22,7 @@ BCRYPT_COSTS: Final = range(4, 32)
 MIN_PEER_TIMEOUT: Final = 5.0
 MIN_PROGRESS_INTERVAL: Final = 0.1
 """Both are in seconds."""
+_PEER_SETTINGS: Final = {"listen_peer_urls", "initial_advertise_peer_urls", "initial_cluster"}
 
 
 class Notice(NamedTuple):
@@ -74,8 +77,8 @@ def make_config(**given: Unpack[Settings]) -> ServerConfig:
     have their defaults.
 
     By default, the member advertises the addresses on which it listens, and forms its own cluster.
-    Port 0 picks a free port. Other members can reach it on a free port of this machine, unless you
-    pass another address or a cluster.
+    Port 0 picks a free port. The member does not listen for other members, unless you pass a peer
+    address or a cluster. Relative paths are resolved against the current working directory.
 
     Raises ConfigError for settings with which a member cannot run, and TypeError for unknown ones.
     """
@@ -90,8 +93,15 @@ def make_config(**given: Unpack[Settings]) -> ServerConfig:
         except ValueError as error:
             raise ConfigError(f"{name}: {error}") from None
     explicit = frozenset(name.replace("_", "-") for name in given)
+    is_alone = not (values.keys() & _PEER_SETTINGS or _discovers(values))
+    if is_alone:
+        values["initial_advertise_peer_urls"] = (NO_PEER_URL,)
+        # Ids are computed from the URL and the token. Backups need them to tell clusters apart.
+        values.setdefault("initial_cluster_token", os.urandom(8).hex())
     _follow_listeners(values)
-    config = resolve(values, explicit).config
+    config = with_absolute_paths(resolve(values, explicit).config)
+    if is_alone:
+        config = replace(config, listen_peer_urls=())
     if _discovers(values) or "initial_cluster" in given:
         return config
     # Do this last, because `resolve` may have replaced the advertised address.
@@ -101,12 +111,6 @@ def make_config(**given: Unpack[Settings]) -> ServerConfig:
 
 def _follow_listeners(values: dict[str, Any]) -> None:
     """Derive omitted addresses from the given ones."""
-    # In a cluster with one member, no other member needs to know its peer port. With a fixed port,
-    # a second program that embeds a member could not start on the same machine.
-    if not (values.keys() & {"initial_advertise_peer_urls", "initial_cluster"}) and (
-        not _discovers(values)
-    ):
-        values.setdefault("listen_peer_urls", (URL("http", "127.0.0.1:0"),))
     for listen, advertise in ADVERTISED.items():
         # For 0.0.0.0, keep the default: `_advertise_default_host` replaces it with a real address.
         reached = [url.for_neighbours for url in values.get(listen, ()) if url.host != "0.0.0.0"]

@@ -31,13 +31,19 @@ class Dialer:
 
     ``credentials`` are used for https and unixs. By default, the server's certificate must be
     trusted by this system. ``source`` is the local address to connect from, if it matters.
+    ``opened`` is called with each TCP socket before it connects.
     """
 
     def __init__(
-        self, credentials: Credentials | None = None, *, source: str | None = None
+        self,
+        credentials: Credentials | None = None,
+        *,
+        source: str | None = None,
+        opened: Callable[[socket.socket], object] = lambda _: None,
     ) -> None:
         self._credentials = credentials
         self._source = source
+        self._opened = opened
         self._family = 0
         if source:
             self._family = socket.AF_INET6 if ":" in source else socket.AF_INET
@@ -98,7 +104,9 @@ class Dialer:
             while True:
                 following = next(waiting, None)
                 if following is not None:
-                    trying.add(asyncio.ensure_future(_connected(*following, self._source)))
+                    trying.add(
+                        asyncio.ensure_future(_connected(*following, self._source, self._opened))
+                    )
                 elif not trying:
                     raise failure or OSError("the host name has no address")
                 done, _ = await asyncio.wait(
@@ -138,11 +146,14 @@ async def _look_up(host: str, port: int, family: int) -> list[Any]:
         return await loop.getaddrinfo(host, port, family=family, type=socket.SOCK_STREAM)
 
 
-async def _connected(family: int, address: Any, source: str | None) -> socket.socket:
+async def _connected(
+    family: int, address: Any, source: str | None, tell: Callable[[socket.socket], object]
+) -> socket.socket:
     """Return a socket that is connected to an address. Raises OSError."""
     # Specify the protocol, because asyncio's own event loop sets TCP_NODELAY only then.
     opened = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     try:
+        tell(opened)
         opened.setblocking(False)
         keep_alive(opened)
         if source:

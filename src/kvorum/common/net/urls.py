@@ -77,6 +77,10 @@ class URL(NamedTuple):
         return self.netloc + self.path
 
 
+NO_PEER_URL: Final = URL("http", "127.0.0.1:0")
+"""Stands in the member list for a member that does not listen for other members."""
+
+
 def parse_url(text: str) -> URL:
     """Parse the URL of a listener or a member. Raises ValueError, with etcd's message if it has
     one."""

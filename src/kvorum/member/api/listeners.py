@@ -47,6 +47,8 @@ class Listeners:
 
     def __init__(self, *, reuse_port: bool) -> None:
         self.servers: list[GrpcServer] = []
+        self.addresses: list[Any] = []
+        """The addresses that were bound. Connections can still have them briefly after `close`."""
         self._reuse_port = reuse_port
         self._sockets: list[socket.socket] = []
         # The files of Unix sockets, with device and inode.
@@ -85,7 +87,7 @@ class Listeners:
                 os.unlink(path)
         listening = self._bind(socket.AF_UNIX, path)
         made = os.lstat(path)
-        self._files[path] = made.st_dev, made.st_ino
+        self._files[os.path.abspath(path)] = made.st_dev, made.st_ino
         return [listening]
 
     def _bind_tcp(self, url: URL) -> list[socket.socket]:
@@ -123,6 +125,7 @@ class Listeners:
         if family == socket.AF_INET6:
             listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         listening.bind(address)
+        self.addresses.append(listening.getsockname())
         listening.setblocking(False)
         return listening
 

@@ -16,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -25,6 +24,7 @@ import lmdb
 
 from kvorum.common import failpoint
 from kvorum.common.directories import fsync_directory
+from kvorum.common.threads import ThreadPool
 from kvorum.member.backend.bulk import add_sums
 from kvorum.member.backend.committer import Batches, Committer
 from kvorum.member.backend.database import MAP_SIZE, Database
@@ -135,7 +135,7 @@ class Backend(BackendReader):
         self._committer = Committer(self, loop, interval=batch_interval, limit=batch_limit)
         self._limit = batch_limit
         self._loop = loop
-        self._readers = ThreadPoolExecutor(READ_THREADS, thread_name_prefix="kvorum-backend")
+        self._readers = ThreadPool(READ_THREADS, "kvorum-backend")
         # Held while the file at `path` is being replaced, or must not be replaced.
         self._file_lock = asyncio.Lock()
         self._tasks: set[asyncio.Task[Any]] = set()

@@ -48,6 +48,10 @@ The binding refuses to open a file twice, and identifies files by their inodes. 
 only after it has closed the file. Without this lock, a new file that receives the same inode in
 between would be refused.
 """
+# In a forked child, the thread that held the lock no longer exists.
+os.register_at_fork(
+    after_in_child=lambda: ENVIRONMENTS.release() if ENVIRONMENTS.locked() else None
+)
 DAMAGED: Final = (  # LMDB errors that mean a damaged or foreign file
     lmdb.BadTxnError,  # a transaction that had an error before
     lmdb.CorruptedError,

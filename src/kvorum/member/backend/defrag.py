@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from threading import Event, Lock
@@ -26,6 +25,7 @@ import lmdb
 
 from kvorum.common import failpoint
 from kvorum.common.directories import fsync_directory
+from kvorum.common.threads import ThreadPool
 from kvorum.member.backend.committer import Batches
 from kvorum.member.backend.database import FILE_MODE, LOCK_SUFFIX, Database
 from kvorum.member.backend.errors import BackendError, DefragError
@@ -208,7 +208,7 @@ def synced_meanwhile(fd: int) -> Iterator[None]:
         while not ended.wait(SYNC_PAUSE):
             os.fdatasync(fd)
 
-    with ThreadPoolExecutor(1) as pool:
+    with ThreadPool(1, "kvorum-defrag") as pool:
         syncing = pool.submit(sync)
         try:
             yield

@@ -11,7 +11,6 @@ import asyncio
 import os
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import lru_cache
 from itertools import chain, islice, repeat
@@ -23,6 +22,7 @@ from zlib import crc32
 import lmdb
 
 from kvorum.common.directories import fsync_directory
+from kvorum.common.threads import ThreadPool
 from kvorum.common.types import Item
 from kvorum.member.backend.bucket import KEY_LIMIT
 from kvorum.member.backend.database import (
@@ -385,7 +385,7 @@ class DerivedFile:
         self._env: lmdb.Environment | None = None
         self._dbs: dict[str, Any] = {}
         self._view: Tables | None = None
-        self._executor = ThreadPoolExecutor(1, thread_name_prefix="kvorum-index")
+        self._executor = ThreadPool(1, "kvorum-index")
         self._closing = False
         self.is_late: Callable[[], bool] = lambda: False
         """Whether there is so much to write that the work should continue without pauses."""

@@ -8,7 +8,6 @@ import errno
 import os
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -17,6 +16,7 @@ from google_crc32c import extend as crc32c_extend
 from kvorum.common.durations import render as duration
 from kvorum.common.gotext import size_text
 from kvorum.common.h2.server.http import HttpResponse, text_response
+from kvorum.common.threads import ThreadPool
 from kvorum.member.peer.context import Context
 from kvorum.member.peer.framing import UINT64, checked_size
 from kvorum.member.peer.interface import RemovedMember, WrongMember
@@ -216,7 +216,7 @@ class _File:
         """The CRC-32C of these bytes, if ``summed``."""
         self._ctx = ctx
         self._folder = folder
-        self._thread = ThreadPoolExecutor(1, "kvorum-receive-snapshot")
+        self._thread = ThreadPool(1, "kvorum-receive-snapshot")
         self._path: Path | None = None
         self._fd = -1
         self._writing: asyncio.Future[None] | None = None

@@ -210,6 +210,14 @@ class Server:
         if self._stopping:
             return
         self._stopping = True
+        try:
+            await self._stop_working()
+        except BaseException:
+            self._stopping = False  # the files are still open, so the next call must try again
+            raise
+        await self._close_files()
+
+    async def _stop_working(self) -> None:
         consensus = self.consensus
         # Reject clients first, so that they switch to another member while this one stops.
         consensus.proposer.close(errors.Stopped)
@@ -227,6 +235,9 @@ class Server:
         self.users.logins.passwords.close()
         await self.tasks.stop()
         self.state.long_reads.stop()
+
+    async def _close_files(self) -> None:
+        consensus = self.consensus
         files = assembly.files_of(self._booted, consensus.writer)
         if self.failure.done():
             # After a failure, nothing more is committed, because a change may be half done in

@@ -18,7 +18,7 @@ from kvorum.common import errors
 from kvorum.common.errors import EtcdError
 from kvorum.common.jsontext import parse_json
 from kvorum.common.log import get_logger
-from kvorum.common.net.urls import parse_url
+from kvorum.common.net.urls import NO_PEER_URL, parse_url
 from kvorum.common.telemetry import ServerMetrics
 from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember, RaftCluster, changes, member_id, quorum
@@ -44,6 +44,14 @@ errors."""
 _MAX_REPLY: Final = 1 << 20
 
 lg = get_logger()
+
+
+class NoPeerPort(
+    errors.FailedPrecondition,
+    message="this embedded member has no peer address: start it with listen_peer_urls, and set "
+    "the same URL with `kvorumctl member update`",
+):
+    """Raised when a member is added to one that serves only its own program."""
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
@@ -77,8 +85,12 @@ class MemberChanges:
             errors.MemberBadURLs: one of the URLs is malformed, or there are none.
             errors.MemberNotEnoughStarted, errors.Unhealthy: the cluster might lose its quorum.
             errors.MemberExist, errors.PeerURLExist, errors.TooManyLearners: see `RaftCluster`.
+            NoPeerPort: the new member could never connect to this one.
         """
         urls = checked_urls(peer_urls)
+        local = self.cluster.members.get(self.cluster.local)
+        if local is not None and local.peer_urls == (str(NO_PEER_URL),):
+            raise self._refusal("add", local.id, NoPeerPort())
         # The ID depends on the URLs and the time in seconds. The ID of a removed member is never
         # reused. A member that is removed and added again within a second gets the ID of the next
         # second. (etcd returns "member not found".)

@@ -17,6 +17,7 @@ from typing import Any, Final, Protocol
 from kvorum.common import helpers
 from kvorum.common.errors import EtcdError
 from kvorum.common.failures import brief
+from kvorum.common.forks import NO_FORK, PRIVATE
 from kvorum.common.log import get_logger
 from kvorum.member.ipc.connection import Disconnected, Function, ProcessConnection
 from kvorum.member.server.sidecar.reports import Reporter
@@ -68,11 +69,13 @@ class _Process:
 
 async def start_process(connection: ProcessConnection) -> RunningSidecar:
     """Start the sidecar in another process. It exits as soon as the connection is closed."""
-    ours, theirs = socket.socketpair()
-    with theirs:
-        process = helpers.start(
-            MODULE, str(theirs.fileno()), stdout=subprocess.DEVNULL, pass_fds=(theirs.fileno(),)
-        )
+    with NO_FORK:
+        ours, theirs = socket.socketpair()
+        PRIVATE.add(ours)
+        with theirs:
+            process = helpers.start(
+                MODULE, str(theirs.fileno()), stdout=subprocess.DEVNULL, pass_fds=(theirs.fileno(),)
+            )
     loop = asyncio.get_running_loop()
     await loop.create_connection(lambda: connection, sock=ours)
     return _Process(process)

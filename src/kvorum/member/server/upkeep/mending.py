@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from threading import get_ident
 from typing import Final, NamedTuple
@@ -18,6 +17,7 @@ from typing import Final, NamedTuple
 from kvorum.common.errors import DamagedRecord
 from kvorum.common.h2.server.http import HttpRequest, HttpResponse, text_response
 from kvorum.common.log import get_logger
+from kvorum.common.threads import ThreadPool
 from kvorum.common.types import RevKey
 from kvorum.member.backend import BackendError, Bucket
 from kvorum.member.backend.sums import SIZE, is_sound, with_sums
@@ -57,7 +57,7 @@ def fetch_copy(http: HttpClient, cluster: RaftCluster, rev: bytes, patience: flo
     deadline = time.monotonic() + patience
     while True:
         # In another thread, because this one may have an event loop that is waiting for the record.
-        with ThreadPoolExecutor(1) as pool:
+        with ThreadPool(1, "kvorum-mending") as pool:
             found = pool.submit(asyncio.run, _ask(http, cluster, rev)).result()
         # The other members may have damaged records, too, and wait for this one.
         if found.record is not None or time.monotonic() >= deadline:

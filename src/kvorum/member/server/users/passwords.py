@@ -13,10 +13,10 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
 
 from kvorum.common.errors import Code, EtcdError
+from kvorum.common.threads import ThreadPool
 from kvorum.member.server.places import Places
 
 MAX_SIZE: Final = 72
@@ -72,7 +72,7 @@ class Passwords:
         self._crowd = crowd
         self._wanted = 0
         self._places = Places(os.cpu_count() or 1, MAX_WAITING)
-        self._threads: ThreadPoolExecutor | None = None
+        self._threads: ThreadPool | None = None
         self._nobody = b"$2a$%02d$" % self.cost + b"." * 53
         """A hash that no password has, to compare with if the user does not exist."""
 
@@ -93,7 +93,7 @@ class Passwords:
     async def _run(self, work: Callable[[], T], client: object) -> T:
         if self._threads is None:
             # Created with the first password, because most members never need it.
-            self._threads = ThreadPoolExecutor(os.cpu_count(), "kvorum-password")
+            self._threads = ThreadPool(os.cpu_count(), "kvorum-password")
         if not self._wanted:
             self._crowd(True)
         self._wanted += 1

@@ -1,0 +1,49 @@
+"""Makes the paths in a member's settings absolute.
+
+A member opens files for as long as it runs, and the program that embeds it may change its working
+directory at any time.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import replace
+from typing import Any, Final
+
+from kvorum.common.config.server import ServerConfig, all_settings
+from kvorum.common.net.urls import URL
+
+_PATH_ENDINGS: Final = ("_dir", "_file")
+_OTHER_PATHS: Final = ("discovery_cert", "discovery_key", "discovery_cacert", "backup_signing_key")
+_STREAMS: Final = ("default", "stderr", "stdout", "systemd/journal")
+"""The log outputs that are not files."""
+_TOKEN_KEY: Final = re.compile(r"(,(?:pub|priv)-key=)([^,]+)")
+_SOCKETS: Final = ("listen_client_urls", "listen_client_http_urls", "listen_metrics_urls")
+"""Advertised URLs and peer URLs stay as they are, because other members compare them."""
+
+
+def with_absolute_paths(config: ServerConfig) -> ServerConfig:
+    """Return the settings with all paths resolved against the current working directory."""
+    changed: dict[str, Any] = {
+        name: _absolute(getattr(config, name))
+        for name in (setting.attribute for setting in all_settings())
+        if name.endswith(_PATH_ENDINGS) or name in _OTHER_PATHS
+    }
+    changed["log_outputs"] = tuple(
+        output if output in _STREAMS else _absolute(output) for output in config.log_outputs
+    )
+    changed["auth_token"] = _TOKEN_KEY.sub(
+        lambda option: option[1] + _absolute(option[2]), config.auth_token
+    )
+    for name in _SOCKETS:
+        changed[name] = tuple(
+            URL(url.scheme, "", _absolute(url.socket_path)) if url.is_unix else url
+            for url in getattr(config, name)
+        )
+    return replace(config, **changed)
+
+
+def _absolute(path: str) -> str:
+    # `os.path.abspath` would remove "..", which changes the meaning after a symbolic link.
+    return os.path.join(os.getcwd(), path) if path and not os.path.isabs(path) else path

@@ -1,0 +1,95 @@
+"""A thread pool that keeps working while the interpreter shuts down.
+
+The pools of the standard library refuse new work as soon as the main thread has run its last line.
+An embedded member must serve the program's other threads after that, and then stop cleanly.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+_Job = tuple[Future[Any], Callable[[], Any]]
+
+
+class ThreadPool(Executor):
+    """Runs jobs in up to ``size`` daemon threads, which are started when they are needed. The
+    default size is the number of CPUs."""
+
+    def __init__(self, size: int | None, name: str) -> None:
+        self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
+        self._size = size or os.cpu_count() or 1
+        self._name = name
+        self._threads: list[threading.Thread] = []
+        self._unfinished: set[Future[Any]] = set()
+        self._guard = threading.Lock()
+        self._is_shut_down = False
+
+    def submit(self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        """Schedule a call. Raises RuntimeError after `shutdown`."""
+        future = Future[T]()
+        job = future, partial(work, *args, **kwargs)
+        with self._guard:
+            if self._is_shut_down:
+                raise RuntimeError("cannot schedule new futures after shutdown")
+            self._unfinished.add(future)
+            future.add_done_callback(self._unfinished.discard)
+            if len(self._threads) < min(len(self._unfinished), self._size):
+                self._add_thread()
+            if self._threads:
+                self._jobs.put(job)
+                return future
+        _run(*job)
+        return future
+
+    def _add_thread(self) -> None:
+        name = f"{self._name}_{len(self._threads)}"
+        thread = threading.Thread(target=_serve, args=(self._jobs,), name=name, daemon=True)
+        try:
+            thread.start()
+        except RuntimeError:
+            # Python 3.12 starts no threads while `atexit` handlers run. The job then waits for an
+            # existing thread, or runs in the caller's.
+            return
+        self._threads.append(thread)
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Refuse new jobs, and stop the threads once they have finished the current ones."""
+        with self._guard:
+            self._is_shut_down = True
+        if cancel_futures:
+            for future in self._unfinished.copy():
+                future.cancel()
+        self._jobs.put(None)
+        if wait:
+            for thread in self._threads:
+                thread.join()
+
+    def __del__(self) -> None:
+        self._jobs.put(None)
+
+
+def _serve(jobs: SimpleQueue[_Job | None]) -> None:
+    while (job := jobs.get()) is not None:
+        _run(*job)
+        del job  # an idle thread must not keep the result alive
+    jobs.put(None)  # for the next thread
+
+
+def _run(future: Future[T], work: Callable[[], T]) -> None:
+    if not future.set_running_or_notify_cancel():
+        return
+    try:
+        result = work()
+    except BaseException as error:
+        future.set_exception(error)
+        del future  # the error's traceback refers to this frame, which would be a cycle
+    else:
+        future.set_result(result)

@@ -1,0 +1,23 @@
+"""Detects gevent and eventlet, under which a member cannot run."""
+
+from __future__ import annotations
+
+import sys
+
+from kvorum.member.server.errors import StartError
+
+
+def refuse_green_threads() -> None:
+    """Raise StartError if the standard library is monkey-patched. The member's threads would be
+    greenlets, and its event loop would never let them run."""
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    if gevent is not None and gevent.is_anything_patched():
+        library = "gevent"
+    elif eventlet is not None and eventlet.already_patched:
+        library = "eventlet"
+    else:
+        return
+    raise StartError(
+        f"cannot embed a member in a program that {library} has monkey-patched, because the member "
+        "needs real threads: run `kvorum` as a separate process, and connect to it with a client"
+    )
