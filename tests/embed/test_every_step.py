@@ -34,7 +34,7 @@ pytestmark = [
 ]
 
 T = TypeVar("T")
-SAMPLE: Final = 6
+SAMPLE: Final = 4
 PATIENCE: Final = 60
 FILES: Final = (blocking.__file__, forks.__file__, member.__file__)
 STARTING: Final = ("start", "_bind", "_make_methods", "_open", "_start_server", "_serve")

@@ -257,8 +257,8 @@ class Member:
         return await self._open(http, peers, acceptor)
 
     async def _open(self, http: HttpClient, peers: Bound, acceptor: Acceptor | None) -> None:
-        booted = await bootstrap(self.config, asyncio.get_running_loop(), http)
         before = self._server
+        booted = await bootstrap(self.config, asyncio.get_running_loop(), http)
         try:
             await self._start_server(booted, http, peers, acceptor)
         except BaseException:
