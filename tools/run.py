@@ -74,7 +74,7 @@ def next_steps() -> str:
     here = shutil.which("etcdctl") is None and installed.exists()
     text = NEXT.format(
         url=config.advertise_client_urls[0],
-        data=config.data_dir,
+        data=os.path.relpath(config.data_dir),
         speed="" if in_use() else SLOW,
         etcdctl=os.path.relpath(installed) if here else "etcdctl",
     )

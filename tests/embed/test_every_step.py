@@ -185,7 +185,9 @@ def interrupt_twice(calls: int) -> None:
     entered = count(1)
 
     def profile(frame: FrameType, event: str, _: object) -> None:
-        is_ours = frame.f_code.co_filename == blocking.__file__
+        # An exception at the entry of `stop`, or when `run` is resumed, prevents the whole call.
+        code = frame.f_code
+        is_ours = code.co_filename == blocking.__file__ and code.co_name not in ("run", "stop")
         if event == "call" and is_ours and next(entered) == calls:
             raise KeyboardInterrupt
 

@@ -121,8 +121,12 @@ class BackgroundMember:
         try:
             self._is_abandoned = False
             self._end()
-        finally:
-            self._end()  # Ctrl-C may have come before the first call
+        except BaseException:
+            try:
+                self._end()
+            finally:
+                self._end()  # a second Ctrl-C may have come before the first call
+            raise
         if self.failure is not None and self._is_here:
             raise self.failure
 
