@@ -282,6 +282,9 @@ def test_the_certificate_that_ends_next() -> None:
     assert not found("certificate", *members)
     [later] = found("certificate-later", *members)
     assert later.since == NOW + 64 * DAY
+    assert later.figures.startswith("Replace the file")
+    members[2].launch.has_tokens = True
+    assert found("certificate-later", *members)[0].figures.startswith("The member will renew it")
 
 
 # --- senders -------------------------------------------------------------------------------------

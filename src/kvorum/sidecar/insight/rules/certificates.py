@@ -67,10 +67,13 @@ def ends_later(scene: Scene) -> Iterator[pb.Finding]:
     """Report the certificate that expires next, if that is not soon."""
     for ending in endings(scene)[:1]:
         if ending.left(scene.now) >= SOON:
+            member = next(one for one in scene.answering if one.name == ending.member)
+            is_own = member.launch.has_tokens and not any(use.endswith("CA") for use in ending.uses)
+            step = "Replace the file before then. No restart is needed."
             yield pb.Finding(
                 severity=pb.LATER,
                 fault=f"A certificate on {ending.member} will expire.",
-                figures="Replace the file before then. No restart is needed.",
+                figures="The member will renew it before then." if is_own else step,
                 since=ending.ends,
                 link=f"#/members/{ending.member}",
             )
