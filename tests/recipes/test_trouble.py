@@ -28,7 +28,7 @@ from kvorum.recipes import (
     ReadWriteLock,
     Semaphore,
 )
-from kvorum.testing import Cluster, Factory, Member
+from kvorum.testing import Cluster, Factory, Member, MemberError
 
 TTL = 2
 TIMEOUT = 1.5
@@ -224,6 +224,9 @@ def test_recipes_go_through_trouble(
         results = [w.start(step, cluster) for step in steps]
         try:
             happened = disturb(cluster, seconds, random.Random(chaos_seed))
+        except MemberError:
+            print(f"seed {chaos_seed}", *(member.log for member in cluster.members), sep="\n\n")
+            raise
         finally:
             w.over.set()
         rounds = [result.result(RECOVERY) for result in results]

@@ -19,7 +19,7 @@ from typing import Final, Generic, TypeVar
 
 from kvorum.client.aio.lasting import log
 from kvorum.client.aio.transport import Transport, settled
-from kvorum.client.errors import Lost
+from kvorum.client.errors import Lost, Unavailable
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -139,5 +139,7 @@ async def _given_back(thing: Thing[T]) -> None:
 async def _closed(thing: Thing[T]) -> None:
     try:
         await thing.close()
+    except Unavailable as error:
+        log.warning("%s could not be released, and is left to expire: %s", thing, error)
     except Exception:
         log.exception("%s could not be released, and is left to expire", thing)

@@ -69,7 +69,7 @@ class AsyncPartitions:
         server can be reached for `ttl` seconds during the block, the partitions are lost: `on_lost`
         is called, and the end of the block raises Lost. Join again to continue.
         """
-        waiting = Waiting(self._db, f"the partitions of {self._name!r}", timeout)
+        waiting = Waiting(self._db, f"a share of {self._name!r}", timeout)
 
         async def enroll(lease: Lease) -> AsyncShare:
             await waiting.enroll(f"{self._name}/workers/{lease.id:x}", lease)

@@ -70,7 +70,7 @@ class Partitions:
         server can be reached for `ttl` seconds during the block, the partitions are lost: `on_lost`
         is called, and the end of the block raises Lost. Join again to continue.
         """
-        waiting = Waiting(self._db, f"the partitions of {self._name!r}", timeout)
+        waiting = Waiting(self._db, f"a share of {self._name!r}", timeout)
 
         def enroll(lease: Lease) -> Share:
             waiting.enroll(f"{self._name}/workers/{lease.id:x}", lease)
