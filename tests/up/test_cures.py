@@ -97,6 +97,9 @@ def test_corrupt_to_the_end(trio: Trio, pasted: list[subprocess.Popen[bytes]]) -
 
 def test_how_a_member_ran_survives_a_restart_of_the_others(trio: Trio) -> None:
     _, second, third = trio
+    stored = Path(second.home.data, "member", "launches")
+    folder = third.home.folder.encode()
+    wait_for(lambda: stored.exists() and folder in stored.read_bytes(), "the record of n3's start")
     third.stop(signal.SIGKILL)
     second.stop()
     second.begin()
