@@ -9,7 +9,6 @@ import secrets
 import shutil
 import socket
 import time
-from collections.abc import Iterable
 from typing import Any, Final
 
 from kvorum.client import Client
@@ -38,7 +37,8 @@ _HEAD: Final = "# kvorum.embed.join writes this file at every start. Do not edit
 class DirectClient(Client[bytes]):
     """A client that uses only the given addresses, so that its responses come from them."""
 
-    def __init__(self, access: ClusterAccess, to: Iterable[str]) -> None:
+    def __init__(self, access: ClusterAccess, to: list[str]) -> None:
+        self.to = to
         user, password, cacert = access.user, access.password, access.cacert
         super().__init__(to, user=user, password=password, cacert=cacert, timeout=_CALL_SECONDS)
         session = self._view.session
@@ -64,6 +64,7 @@ class LocalCopy:
         write(home.access_file, self.access._replace(members=others).text())
         self.view: tuple[str, ...] = ()
         self.serves = False
+        self._client: DirectClient | None = None
         self.known: list[str] = []
         """The addresses of the members, when this copy last saw them."""
         self.greeter = Greeter(home, self.greeting)
@@ -118,10 +119,21 @@ class LocalCopy:
             if isinstance(one, Greeting) and one.serves and one.state.cluster == self.state.cluster
         ]
 
-    def members_from(self, client: Client[bytes]) -> list[Member]:
-        """Return the current members; empty if no majority confirms them."""
+    def client(self, to: list[str]) -> DirectClient:
+        """Return a client for these addresses, which is valid until the next call. It is reused if
+        possible, because each login is a write to the cluster."""
+        if self._client is None or self._client.to != to:
+            if self._client is not None:
+                self._client.close()
+            self._client = DirectClient(self.access, to)
+        return self._client
+
+    def members_from(self, to: list[str]) -> list[Member]:
+        """Ask these copies for the current members; empty if no majority confirms them."""
+        if not to:
+            return []
         try:
-            members = client.cluster.members()
+            members = self.client(to).cluster.members()
         except Error:
             return []
         self.known = [addresses.address_of(member.peer_urls[0]) for member in members]

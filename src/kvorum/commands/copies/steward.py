@@ -29,7 +29,6 @@ lg = get_logger()
 class Steward:
     def __init__(self, copy: LocalCopy) -> None:
         self._copy = copy
-        self._client = DirectClient(copy.access, [copy.address])
         self._members: list[Member] = []
         self._away_since: dict[int, float] = {}
         self._led = 0.0
@@ -55,17 +54,18 @@ class Steward:
     def _round(self) -> bool:
         """Return whether a change is in progress."""
         copy = self._copy
-        self._members = members = copy.members_from(self._client)
+        self._members = members = copy.members_from([copy.address])
         own = self._own(members)
         copy.serves = own is not None and not own.learner
         if own is None or own.learner:
             self._ask_others()
             return True
-        self._keep_address(self._client, own)
+        client = copy.client([copy.address])
+        self._keep_address(client, own)
         copy.announce(members)
         copy.program.waits("")
         copy.program.report("ready", True)
-        if self._client.cluster.status()[0].leader != own.id:
+        if client.cluster.status()[0].leader != own.id:
             return False
         decide = partial(
             next_change,
@@ -77,7 +77,7 @@ class Steward:
         # Call the spares back only if something depends on them.
         change = decide(copy.greeter.spares()) and decide(self._reachable_spares())
         if change is not None:
-            self._carry_out(change)
+            self._carry_out(client, change)
         return change is not None
 
     def _own(self, members: list[Member]) -> Member | None:
@@ -92,16 +92,16 @@ class Steward:
         """Find out why the member does not serve. It cannot learn of its removal by itself if all
         the members that it knows have been replaced, too."""
         copy = self._copy
-        with DirectClient(copy.access, [*copy.serving(copy.look_around()), copy.address]) as client:
-            members = copy.members_from(client)
-            own = self._own(members)
-            copy.program.waits("this copy's member is catching up" if members else NO_MAJORITY)
-            if own is not None:
-                self._keep_address(client, own)
-            elif members:
-                lg.warn("this member was removed from its cluster while it was away")
-                copy.enter(CopyStage.SPARE)
-                os._exit(START_AGAIN)
+        serving = copy.serving(copy.look_around())
+        members = copy.members_from(serving)
+        own = self._own(members)
+        copy.program.waits("this copy's member is catching up" if members else NO_MAJORITY)
+        if own is not None:
+            self._keep_address(copy.client(serving), own)
+        elif members:
+            lg.warn("this member was removed from its cluster while it was away")
+            copy.enter(CopyStage.SPARE)
+            os._exit(START_AGAIN)
 
     def _keep_address(self, client: DirectClient, own: Member) -> None:
         """Tell the cluster if this copy has a new address."""
@@ -113,9 +113,9 @@ class Steward:
         """Greet the members' copies. This must come after the list of members was read: a copy
         that has no member after it was listed with one has really lost it."""
         copy = self._copy
+        earlier = self._away_since if time.monotonic() - self._led < _GAP else {}
         others = {**copy.greeter.greet(copy.known), copy.address: copy.greeting()}
         now = time.monotonic()
-        earlier = self._away_since if now - self._led < _GAP else {}
         self._away_since, self._led, seats = {}, now, []
         for member in members:
             address = address_of(member.peer_urls[0])
@@ -132,8 +132,8 @@ class Steward:
         found = greeter.greet(greeter.spares()).values()
         return [one.address for one in found if isinstance(one, Greeting) and not one.leaves]
 
-    def _carry_out(self, change: SeatChange) -> None:
-        cluster = self._client.cluster
+    def _carry_out(self, client: DirectClient, change: SeatChange) -> None:
+        cluster = client.cluster
         if change.verb == "add":
             cluster.add_member(peer_url_of(change.address), learner=True)
         elif change.verb == "promote":

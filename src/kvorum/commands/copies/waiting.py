@@ -11,7 +11,7 @@ from typing import Final
 from kvorum.client.data import Member
 from kvorum.commands.copies.addresses import address_of, peer_url_of
 from kvorum.commands.copies.agreement import CopyStage, Greeting, Greetings, advance
-from kvorum.commands.copies.local import HURRY, ROUND, DirectClient, LocalCopy
+from kvorum.commands.copies.local import HURRY, ROUND, LocalCopy
 from kvorum.commands.up.decide import listed
 
 NO_MAJORITY: Final = "more than half of the cluster's members must be running"
@@ -37,10 +37,7 @@ def wait_for_seat(copy: LocalCopy) -> str:
     own_url, is_ready = peer_url_of(copy.address), False
     while True:
         others = copy.look_around()
-        serving, members = copy.serving(others), []
-        if serving:
-            with DirectClient(copy.access, serving) as client:
-                members = copy.members_from(client)
+        members = copy.members_from(copy.serving(others))
         for member in members:
             # A voter, or a learner that has run, may have acknowledged entries that this copy does
             # not have. The leader removes it.
