@@ -24,24 +24,41 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvorum.common.config import ServerConfig
-from kvorum.common.config import make_config as config
-from kvorum.embed.blocking import BackgroundMember, run, start
-from kvorum.embed.cluster import Cluster
-from kvorum.embed.logs import log_to
-from kvorum.embed.member import Member
-
 if TYPE_CHECKING:
+    from kvorum.common.config import ServerConfig
+    from kvorum.common.config import make_config as config
+    from kvorum.embed.blocking import BackgroundMember, run, start
+    from kvorum.embed.cluster import Cluster
     from kvorum.embed.joined import join, join_async
+    from kvorum.embed.logs import log_to
+    from kvorum.embed.member import Member
 else:
+    # Names are imported at their first use. A program that calls `join` does not need the server,
+    # which takes three times as long to import as the client, and a member does not need `join`.
+    _MODULES = {
+        "BackgroundMember": "embed.blocking",
+        "Cluster": "embed.cluster",
+        "Member": "embed.member",
+        "ServerConfig": "common.config",
+        "config": "common.config",
+        "join": "embed.joined",
+        "join_async": "embed.joined",
+        "log_to": "embed.logs",
+        "run": "embed.blocking",
+        "start": "embed.blocking",
+    }
 
     def __getattr__(name):
-        # Every start of a member imports this package, but does not need these functions.
-        if name not in ("join", "join_async"):
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from kvorum.embed import joined
+        from importlib import import_module
 
-        return getattr(joined, name)
+        if name not in _MODULES:  # Python then looks for a submodule
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        module = import_module(f"kvorum.{_MODULES[name]}")
+        found = globals()[name] = getattr(module, "make_config" if name == "config" else name)
+        return found
+
+    def __dir__():
+        return sorted({*globals(), *__all__})
 
 
 __all__ = [
