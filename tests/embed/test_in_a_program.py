@@ -164,6 +164,7 @@ async def main():
             print(sorted(one for one in held() - before - {os.devnull} if "eventfd" not in one))
             sys.stdout.flush()
             await cluster.stop()
+            await first.stop()
             import atexit
             atexit._run_exitfuncs()
             os._exit(0)

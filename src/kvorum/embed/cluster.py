@@ -34,6 +34,7 @@ class Cluster:
             raise TypeError(f"the cluster sets {', '.join(sorted(own))} for each member")
         settings.setdefault("listen_client_urls", "http://127.0.0.1:0")
         settings.setdefault("listen_peer_urls", "http://127.0.0.1:0")
+        self._process: int | None = None
         self._delete_folder: Callable[[], object] = lambda: None
         self.members: list[Member] = []
         """All members, in the order of their names."""
@@ -81,8 +82,9 @@ class Cluster:
         it starts."""
         from tempfile import mkdtemp  # not needed by the `kvorum` command
 
+        self._process = os.getpid()
         parent = mkdtemp(prefix="kvorum-")
-        self._delete_folder = weakref.finalize(self, _delete, parent, os.getpid())
+        self._delete_folder = weakref.finalize(self, _delete, parent, self._process)
         for member in self.members:
             member.bind()
         whole = ",".join(member.config.initial_cluster for member in self.members)
@@ -92,7 +94,9 @@ class Cluster:
 
     async def stop(self) -> None:
         """Stop all members and delete their data. Then raise the exceptions of `Member.stop`, if
-        there were any."""
+        there were any. In a forked child, this does nothing."""
+        if self._process not in (None, os.getpid()):
+            return
         try:
             ends = await asyncio.gather(
                 *(member.stop() for member in self.members), return_exceptions=True
