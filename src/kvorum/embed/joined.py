@@ -33,6 +33,9 @@ SHORTEST_SECRET: Final = 20
 """In bytes. Anyone who can connect to a copy can test guesses of the secret offline."""
 _PAUSES: Final = (0.1, 1.0, 2.0, 5.0, 10.0)
 """Seconds before each restart of a process that keeps failing. The last value is repeated."""
+_CONNECT_SECONDS: Final = 1.0
+"""How long the client tries to connect to one member. During an election, it tries them all, and
+two frozen ones must not delay it for long."""
 _NOT_INHERITED: Final = ("ETCD_", "NOTIFY_SOCKET", "PYTHONOPTIMIZE", "PYTHONINSPECT")
 """Prefixes of environment variables that are meant for the program or for another server."""
 
@@ -186,7 +189,8 @@ class _Keeper:
         with self._lock:
             endpoints, user, password, cacert = self._access
             client = kind(endpoints, user=user, password=password, cacert=cacert)
-            self._session = client._view.session
+            session = self._session = client._view.session
+            session.settings = session.settings._replace(connect_time=_CONNECT_SECONDS)
         return client
 
     def leave(self) -> Future[None]:
@@ -250,11 +254,13 @@ class _Keeper:
         return code
 
     def _handle(self, kind: str, value: Any) -> None:
-        if kind == "access":
+        if kind in ("access", "serves"):
+            # After a failover, the client returns to this copy's member as soon as that works. It
+            # is then unaffected by failures of the others.
             with self._lock:
-                self._access = value
+                self._access = value if kind == "access" else self._access
                 if self._session is not None:
-                    urls = [parse_endpoint(url, secure=True) for url in value[0]]
+                    urls = [parse_endpoint(url, secure=True) for url in self._access[0]]
                     self._session.redirect(urls)
         elif kind == "ready" and value:
             self._failures = 0

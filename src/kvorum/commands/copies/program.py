@@ -53,6 +53,12 @@ class HostProgram:
                 self._last[kind] = value
                 os.write(self._reports, f"{json.dumps([kind, value])}\n".encode())
 
+    def confirm(self) -> None:
+        """Report that the member serves clients right now, unless the program is not reading."""
+        with self._lock, suppress(OSError):
+            if select([], [self._reports], [], 0)[1]:
+                os.write(self._reports, b'["serves", true]\n')
+
     def waits(self, reason: str) -> None:
         """Report what this copy is waiting for; empty if it no longer waits."""
         now = time.monotonic()

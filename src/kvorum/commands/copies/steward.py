@@ -65,6 +65,7 @@ class Steward:
         copy.announce(members)
         copy.program.waits("")
         copy.program.report("ready", True)
+        copy.program.confirm()
         if client.cluster.status()[0].leader != own.id:
             return False
         decide = partial(
