@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from kvorum.commands.up.attending import outlook
+from kvorum.commands.up.attending import may_grow, outlook
 from kvorum.commands.up.decide import MOST_QUOTA, choose_name, place, quota
 from kvorum.commands.up.errors import Trouble
 from kvorum.commands.up.home import folder_for
@@ -74,6 +74,14 @@ def test_what_members_can_bear() -> None:
     assert "one more" in outlook(2)
     assert outlook(3) == "3 members vote, so the cluster survives the loss of any 1 of them."
     assert outlook(5) == "5 members vote, so the cluster survives the loss of any 2 of them."
+    assert "n2 is not responding, so the cluster cannot survive another" in outlook(3, ["n2"])
+    assert "survives the loss of 1 more" in outlook(5, ["n2"])
+
+
+def test_a_restart_in_a_complete_cluster_prints_no_token() -> None:
+    assert not may_grow(3, is_new=False)
+    assert may_grow(2, is_new=False)
+    assert may_grow(3, is_new=True)
 
 
 def test_where_its_files_are(monkeypatch: pytest.MonkeyPatch) -> None:

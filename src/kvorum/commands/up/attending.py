@@ -7,7 +7,8 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, NoReturn
@@ -16,9 +17,9 @@ from kvorum.client.data import Member
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
 from kvorum.commands.up.certificates import certify, config_of, renew_if_due
 from kvorum.commands.up.errors import Trouble
-from kvorum.commands.up.home import Home
+from kvorum.commands.up.home import ClusterAccess, Home
 from kvorum.commands.up.invitations import KEYS, Requests, admit_new, invite, remove_old
-from kvorum.commands.up.replacing import PAUSE, Say, promote, remove_replaced
+from kvorum.commands.up.replacing import PAUSE, Say, promote, remove_replaced, runs
 from kvorum.common.config import ServerConfig
 from kvorum.common.log import get_logger
 
@@ -36,19 +37,21 @@ trigger these checks, and must not slow down the member."""
 _LIST_SECONDS: Final = 0.5
 """The interval between two checks whether the members have changed."""
 _RETRY_SECONDS: Final = 10.0
+_RESPONSE_SECONDS: Final = 2.0
+"""How long the other members get to show that they are running."""
 _PATIENCE: Final = 10.0
 """Seconds of waiting after which a message explains the reason."""
 
 lg = get_logger()
 
 
-def attend(home: Home, say: Say, *, invites: bool) -> None:
+def attend(home: Home, say: Say, *, invites: bool, is_new: bool) -> None:
     """Return once the member can vote. Errors are shown and retried, so run this in a separate
-    thread. With ``invites``, also print a token for the next member."""
+    thread. With ``invites``, also print a token for the next member if one is likely to follow."""
     told = ""
     while True:
         try:
-            return welcome(home, say, invites=invites)
+            return welcome(home, say, invites=invites, is_new=is_new)
         except (Error, OSError, Trouble) as error:
             if str(error) != told:
                 told = str(error)
@@ -137,7 +140,7 @@ def _told(home: Home) -> Iterator[None]:
         lg.error("cannot renew the member's certificate", path=home.certificate, error=error)
 
 
-def welcome(home: Home, say: Say, *, invites: bool) -> None:
+def welcome(home: Home, say: Say, *, invites: bool, is_new: bool) -> None:
     """Return once the member can vote and serves clients. Raises Trouble, and the client's
     errors."""
     config = config_of(home.config)
@@ -157,11 +160,28 @@ def welcome(home: Home, say: Say, *, invites: bool) -> None:
     with own_access.client() as client:
         # This asks the member itself, which refuses until it knows that it can vote.
         _started(client, config, say)
-        voters = sum(not member.learner for member in client.cluster.members())
-        say(f"{own.name} is ready at {config.advertise_client_urls[0]}. {outlook(voters)}")
-        if invites:
+        voters = [member for member in client.cluster.members() if not member.learner]
+        down = _not_responding(access, [member for member in voters if member.id != own.id])
+        ready = f"{own.name} is ready at {config.advertise_client_urls[0]}."
+        say(f"{ready} {outlook(len(voters), down)}")
+        if invites and may_grow(len(voters), is_new=is_new):
             token = invite(home, client)
             say(f"To add a machine, run this on it within an hour: kvorum up --join {token}")
+
+
+def may_grow(voters: int, *, is_new: bool) -> bool:
+    """Whether another machine is likely to join next. After a restart in a complete cluster, a
+    token would look like a step that is still to be done."""
+    return is_new or voters < 3
+
+
+def _not_responding(access: ClusterAccess, members: list[Member]) -> list[str]:
+    """Ask members at the same time, and return the names of those that do not respond."""
+    with ThreadPoolExecutor() as threads:
+        running = list(
+            threads.map(lambda one: runs(one, access.stranger, _RESPONSE_SECONDS), members)
+        )
+    return [one.name or f"{one.id:x}" for one, up in zip(members, running, strict=True) if not up]
 
 
 async def list_members(home: Home, cluster: RaftCluster, own: int) -> NoReturn:
@@ -211,8 +231,18 @@ def _started(client: Client, config: ServerConfig, say: Say) -> Member:
         time.sleep(PAUSE)
 
 
-def outlook(voters: int) -> str:
-    """Return how many failures a cluster with this number of voters survives, as a sentence."""
+def outlook(voters: int, down: Sequence[str] = ()) -> str:
+    """Say how many failures a cluster with this number of voters survives. ``down`` names the
+    voters that are not responding."""
+    if down:
+        spare = (voters - 1) // 2 - len(down)
+        more = (
+            f"survives the loss of {spare} more" if spare > 0 else "cannot survive another failure"
+        )
+        return (
+            f"{voters} members vote, but {' and '.join(down)} {'is' if len(down) == 1 else 'are'}"
+            f" not responding, so the cluster {more}. For advice, run: kvorumctl doctor"
+        )
     if voters == 1:
         return "It is the only member. Add two more so that the cluster survives a failure."
     if voters == 2:

@@ -12,6 +12,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
@@ -67,9 +68,8 @@ def main(wanted: argparse.Namespace, start: Start) -> int:
     # Print no token when a supervisor restarts the member: tokens are secret and would fill its
     # log.
     invites = sys.stdout.isatty() or (is_new and not _is_logged())
-    threading.Thread(
-        target=attend, args=(home, say), kwargs={"invites": invites}, name="up", daemon=True
-    ).start()
+    task = partial(attend, home, say, invites=invites, is_new=is_new)
+    threading.Thread(target=task, name="up", daemon=True).start()
     return _run(home, start)
 
 

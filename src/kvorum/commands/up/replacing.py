@@ -49,14 +49,14 @@ def find(members: Iterable[Member], name: str) -> Member | None:
     return next((member for member in members if name in (member.name, f"{member.id:x}")), None)
 
 
-def runs(member: Member, connect: Connect) -> bool:
+def runs(member: Member, connect: Connect, seconds: float = _ANSWER_SECONDS) -> bool:
     """Whether a member responds to this machine. An error from the member counts as a response."""
     if not member.client_urls:
         return False  # the member has never run
     with connect(member.client_urls) as client:
         try:
             # A member can respond to a serializable read even if the cluster has no majority.
-            client.with_options(timeout=_ANSWER_SECONDS, serializable=True).get("kvorum")
+            client.with_options(timeout=seconds, serializable=True).get("kvorum")
         except (Unavailable, OutcomeUnknown):
             return False
         except Error:
