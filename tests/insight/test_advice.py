@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
-from insight.scenes import GIB, found, knowing, member, silent
+from insight.scenes import GIB, found, knowing, member, said, silent
 
-from kvorum.commands.tools.ctl.corrupt import check_culprit
+from kvorum.commands.tools.ctl.corrupt import check_culprit, reported
 from kvorum.commands.tools.errors import Failure
 from kvorum.common.config import Resolved, load
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.launches import Process, launch_of
+from kvorum.sidecar.insight.rules.advice import NEVER_STARTED
 
 ONE, TWO, THREE = (member(name) for name in ("n1", "n2", "n3"))
 FLAGS = ["/opt/kvorum", "--name", "n3", "--data-dir", "/d"]
@@ -111,3 +113,34 @@ def test_a_member_that_agrees_with_the_majority_is_not_removed() -> None:
     with pytest.raises(Failure, match="kvorumctl member replace n1"):
         check_culprit("n3", hashes, 3)
     check_culprit("n1", hashes, 3)
+
+
+def test_the_signal_for_a_frozen_member_is_explained() -> None:
+    frozen = silent("n3", "no response", launch=pb.Launch(pid=18, command="kvorum up"))
+    assert "`kill -CONT` resumes its process" in found("silent", ONE, TWO, frozen)[0].figures
+
+
+def test_a_compaction_says_what_is_lost() -> None:
+    full = member("n1", alarms=["NOSPACE"], db_size=8 * GIB, db_size_in_use=8 * GIB)
+    [finding] = found("full", full, TWO, THREE)
+    assert "history before revision 77" in finding.figures
+    assert "current values are kept, but that history is lost" in finding.figures
+
+
+def rejoining() -> pb.MemberReport:
+    launch = pb.Launch(member="n3", command="kvorum", data_dir="/d")
+    return pb.MemberReport(id=171, name="ab", silence=NEVER_STARTED, learner=True, launch=launch)
+
+
+def test_a_member_that_rejoins_is_called_by_its_name() -> None:
+    [finding] = found("silent", ONE, TWO, rejoining())
+    assert said(finding).startswith("n3 has not rejoined the cluster yet.")
+    assert "sets its old data aside" in finding.figures
+
+
+def test_replace_waits_until_the_added_member_is_reported() -> None:
+    connection = Mock(endpoints=["n1"])
+    connection.ask.side_effect = [
+        pb.MembersResponse(members=members) for members in ([ONE], [ONE, rejoining()])
+    ]
+    assert reported(connection, 171)[0] == rejoining()

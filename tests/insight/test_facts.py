@@ -31,7 +31,7 @@ def test_can_i_write() -> None:
     )
     assert writes(ONE, member("n2", alarms=["NOSPACE"]), THREE) == (
         "Writes are refused",
-        "the database is full",
+        "the NOSPACE alarm is still active",
         pb.FAILING,
     )
     assert writes(ONE, member("n2", alarms=["CORRUPT"]), THREE)[2] == pb.FAILING
@@ -74,13 +74,15 @@ def test_when_is_it_full() -> None:
     def space(*members: pb.MemberReport, **more: Any) -> tuple[str, str, int]:
         return answer(pb.Fact.SPACE, *members, **more)
 
-    assert space() == ("62% full", "5 GiB of 8 GiB", pb.SOUND)
+    assert space() == ("Database is 62% full", "5 GiB of 8 GiB", pb.SOUND)
     growth = pb.SpaceResponse(full_in=41 * 86400.0)
-    assert space(space=growth) == ("Full in 41 days", "62% of 8 GiB used", pb.SOUND)
+    assert space(space=growth) == ("Database full in 41 days", "62% of 8 GiB used", pb.SOUND)
     assert space(member("n1", db_size=7 * GIB))[2] == pb.WARNING
-    assert space(member("n1", alarms=["NOSPACE"]))[0] == "The database is full"
+    assert space(member("n1", alarms=["NOSPACE"], db_size=7 * GIB))[0] == "The database is full"
+    defragmented = member("n1", alarms=["NOSPACE"])
+    assert space(defragmented)[::2] == ("The database has free space again", pb.SOUND)
     endless = pb.MemberReport(id=1, name="n1", leader=1, db_size=GIB)
-    assert space(endless)[:2] == ("1 GiB used", "no quota")
+    assert space(endless)[:2] == ("Database uses 1 GiB", "no quota")
 
 
 def backup(**fields: Any) -> pb.MemberReport:
@@ -96,7 +98,7 @@ def test_how_old_is_the_last_tested_backup() -> None:
     assert said(ONE, backup(**new)) == ("Last backup 4 s ago", "not tested yet", pb.SOUND)
     assert said(ONE, backup(**new, tested=NOW - DAY // 3)) == (
         "Last backup 4 s ago",
-        "tested 8 h ago",
+        "an earlier one was tested 8 h ago",
         pb.SOUND,
     )
     assert said(ONE, backup(newest=NOW - 700_000))[::2] == ("Last backup 11 min ago", pb.WARNING)

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from insight.scenes import DAY, GIB, NOW, found, look, member, plain, said, silent
 
+from kvorum.commands.tools.ctl.doctor import lines
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.diagnosis import AFTER, RULES
 
@@ -175,9 +176,10 @@ def test_another_release_than_the_others() -> None:
 def test_clients_of_one_member_wait_long() -> None:
     quick = [member(name, call_p99=0.009) for name in ("n1", "n3")]
     [finding] = found("slow-calls", *quick, member("n2", call_p99=1.9))
-    assert said(finding) == (
+    assert said(finding).startswith(
         "Requests to n2 are slow. Their p99 latency is 1.9 s, compared to 9 ms on n1 and n3."
     )
+    assert "run `kvorumctl top`" in finding.figures
 
 
 def test_a_member_without_time() -> None:
@@ -285,6 +287,8 @@ def test_the_certificate_that_ends_next() -> None:
     assert later.figures.startswith("Replace the file")
     members[2].launch.has_tokens = True
     assert found("certificate-later", *members)[0].figures.startswith("The member will renew it")
+    assert "will expire" in "".join(lines(look(*members)))
+    assert "will expire" not in "".join(lines(look(*members[1:], silent("n1"))))
 
 
 # --- senders -------------------------------------------------------------------------------------
@@ -309,6 +313,13 @@ def test_one_user_floods() -> None:
 def test_what_is_usual_or_little_is_no_flood() -> None:
     assert not found("flood", traffic=sends(1900), usual=sends(1800))
     assert not found("flood", traffic=sends(40, 1e5), usual=sends(1, 1e3))
+
+
+def test_a_loop_over_large_values_on_a_busy_machine_is_a_flood() -> None:
+    quiet = sends(1, 1e3)
+    assert found("flood", traffic=sends(8, 8e6), usual=quiet)
+    assert not found("flood", traffic=sends(8, 8e6), usual=sends(7, 7e6))
+    assert not found("flood", traffic=sends(0.2, 8e6), usual=quiet)
 
 
 def test_usual_traffic_that_a_member_cannot_take() -> None:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
+import struct
 from pathlib import Path
 from typing import Any
 
 from insight.scenes import NOW, found, look, member, silent
 
+from kvorum.commands.tools.ctl.doctor import lines
 from kvorum.commands.tools.ctl.local import add_local_words
+from kvorum.commands.up.home import VARIABLE, Home
 from kvorum.common.pb import insightpb as pb
 from kvorum.member.ipc.lastwords import FILE, FILE_SIZE, LastWords, Speaker, encode_file
 from kvorum.sidecar.insight.lastwords import assign_last_words
@@ -53,3 +57,33 @@ def test_words_in_a_directory_count_until_its_log_is_written_again(tmp_path: Pat
         diagnosis = look(member("n1"), member("n2"), silent("n3"))
         add_local_words(diagnosis, {"ETCD_DATA_DIR": str(tmp_path)})
         assert ("its disk is full" in diagnosis.findings[0].fault) is counts
+
+
+def test_what_has_to_be_done_before_a_start_has_its_own_line() -> None:
+    taken = silent("n3", last_words=words(cause=pb.LastWords.PORT_IN_USE, place="0.0.0.0:2380"))
+    *_, first, do = (line.strip() for line in lines(look(member("n1"), member("n2"), taken)))
+    assert first.startswith("first: Stop the program that uses the port (`ss -ltnp sport = :2380`")
+    assert do.startswith("do: systemctl start")
+
+
+def test_its_own_machine_knows_that_a_member_is_not_running(tmp_path: Path) -> None:
+    home = Home(str(tmp_path))
+    path = Path(home.data, FILE)
+    path.parent.mkdir(parents=True)
+    path.write_bytes(encode_file(Speaker(3, 1, "n3", [], [], str(path.parent)), None))
+    Path(home.address).write_text("192.0.2.77 default route\n")
+    gone = silent("n3", "no response within 1 s", launch=pb.Launch(pid=18, command="kvorum up"))
+
+    def finding() -> pb.Finding:
+        diagnosis = look(member("n1"), member("n2"), gone)
+        add_local_words(diagnosis, {VARIABLE: home.folder})
+        return diagnosis.findings[0]
+
+    with path.open() as running:
+        fcntl.flock(running, fcntl.LOCK_EX)
+        assert finding().command.startswith("kill -CONT 18")
+    with (path.parent / "0.wal").open("wb") as of_etcd:
+        fcntl.fcntl(of_etcd, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 0, 0, 0))
+        assert finding().command.startswith("kill -CONT 18")
+    assert (finding().fault, finding().command) == ("n3 is not running.", "kvorum up")
+    assert "no longer has the address 192.0.2.77" in finding().figures

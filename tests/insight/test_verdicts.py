@@ -7,6 +7,7 @@ from typing import Any
 from insight.scenes import DAY, GIB, found, knowing, look, member, plain, said, silent
 
 from kvorum.commands.tools.ctl.consulting import Opinion, combined, may_follow
+from kvorum.commands.tools.ctl.doctor import lines
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.scene import settled
 
@@ -84,15 +85,17 @@ def test_a_link_that_is_broken_one_way() -> None:
     reports = settled([one, silent("n2", LATE), linked("n3", good(1), good(2))])
     [finding] = look(*reports).findings
     assert said(finding) == (
-        "n1 cannot connect to n2, although it is running. No response within 1 s. Check the"
-        " firewalls and routes from n1 to http://10.0.0.2:2380."
+        "n1 cannot connect to n2, although it is running. No response within 1 s. Connections from"
+        " n1 to http://10.0.0.2:2380 must be allowed. Check the routes, and the incoming and"
+        " outgoing firewall rules on both machines. This command lists the rules."
     )
+    assert (finding.command, finding.on) == ("nft list ruleset || iptables-save", "n2")
 
 
 def test_two_members_that_cannot_reach_each_other() -> None:
     one, two = linked("n1", bad(2), good(3)), lonely("n2", bad(1), good(3))
     response = look(one, two, linked("n3", good(1), good(2)))
-    assert verdict(response) == "Writes work: but not through n2"
+    assert next(lines(response)) == "WARNING  Writes work: but not through n2"
     assert response.facts[pb.Fact.FAILURES].answer == "Cannot survive a failure"
     assert faults(response) == ["n1 and n2 cannot connect to each other."]
 
@@ -139,7 +142,7 @@ def test_a_disk_can_be_full_before_the_quota_is_reached() -> None:
     tight = member("n2", disk_free=GIB // 8, disk_size=GIB)
     response = look(member("n1"), tight, member("n3"), space=growth)
     fact = response.facts[pb.Fact.SPACE]
-    assert (plain(fact.answer), fact.severity) == ("Full in 12 h", pb.FAILING)
+    assert (plain(fact.answer), fact.severity) == ("Disk full in 12 h", pb.FAILING)
     assert faults(response) == ["The database will fill n2's disk in 12 h."]
 
 
@@ -162,6 +165,8 @@ def test_a_member_that_rejects_all_certificates_has_the_wrong_clock() -> None:
     assert not found("not-yet-valid", first, linked("n2", good(1), good(3)), rejecting)
     [finding] = found("not-yet-valid", first, linked("n2", good(1), bad(3, alert)), rejecting)
     assert (finding.command, finding.on) == ("timedatectl set-ntp true", "n3")
+    assert not found("silent", first, linked("n2", good(1), bad(3, alert)), rejecting)
+    assert found("silent", first, linked("n2", good(1), good(3)), rejecting)
 
 
 def test_a_machine_that_rejects_all_certificates_has_the_wrong_clock() -> None:

@@ -228,7 +228,7 @@ def ask_about_disks(shown: Overview, faults: Faults) -> None:
         (shown.to_do, r"m2's disk is slow\..*"),
     )
     faults.odd.slow_disk(0)
-    shown.asked("When is it full?", faults.fills, (shown.fact("space"), r"Full in \d+\s\w+"))
+    shown.asked("When is it full?", faults.fills, (shown.fact("space"), r"full in \d+\s\w+"))
     faults.stop()
     shown.asked(
         "How old is the last tested backup?",

@@ -15,7 +15,7 @@ from troubles.machines import Command, Machine
 PATIENCE: Final = 25.0
 """Seconds to wait for a recovery after the last thing that could be done."""
 _DO: Final = re.compile(r"^\s+do: (?P<command>.*?)(?:\s+\(on (?P<on>[^()]*)\))?$")
-_LOOKS: Final = re.compile(r"(systemctl status|journalctl|du|ss|kvorumutl verify) ")
+_LOOKS: Final = re.compile(r"(systemctl status|journalctl|du|ss|nft|kvorumutl verify) ")
 """Commands that only show something. Their exit code is a result, not a failure."""
 _NOT_YET: Final = "can only promote a learner member which is in sync"
 """etcd's error for a new member that is still copying data. The operator tries again."""

@@ -101,7 +101,7 @@ QUIET_DIAGNOSIS: Json = {
     "facts": facts(
         fact("Writes work", "request p99 9 ms"),
         fact("Survives one failure", "3 of 3 members up to date"),
-        fact("Full in 41 days", "61% of 8 GiB used"),
+        fact("Database full in 41 days", "61% of 8 GiB used"),
         fact("Last backup 6 min ago", "tested 8 h ago"),
         fact("Certificate expires in 64 days", "on n3"),
     ),
@@ -141,7 +141,7 @@ TROUBLE_DIAGNOSIS: Json = {
     "facts": facts(
         fact("Writes work", "request p99 1.9 s on n2", also="WARNING"),
         fact("Cannot survive a failure", "n2 is 3,900 entries behind", "WARNING"),
-        fact("Full in 38 days", "62% of 8 GiB used"),
+        fact("Database full in 38 days", "62% of 8 GiB used"),
         fact("Last backup 31 h ago", "tested 3 days ago", "WARNING"),
         fact("Certificate expires in 64 days", "on n3"),
     ),

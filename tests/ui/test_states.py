@@ -28,7 +28,7 @@ NO_QUORUM: Json = {
     "facts": facts(
         fact("Writes are refused", "1 of 3 members up, 2 needed", "FAILING"),
         fact("Majority lost", "n2 and n3 are not responding", "FAILING"),
-        fact("Full in 38 days", "62% of 8 GiB used"),
+        fact("Database full in 38 days", "62% of 8 GiB used"),
     ),
     "findings": [
         {

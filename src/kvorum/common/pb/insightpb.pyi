@@ -876,6 +876,7 @@ class Finding(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     PREFIX_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
     rule: _builtins.str
     """"slow-disk"; a name for scripts"""
     severity: Global___Severity.ValueType
@@ -898,6 +899,8 @@ class Finding(_message.Message):
     user: _builtins.str
     address: _builtins.str
     prefix: _builtins.bytes
+    first: _builtins.str
+    """what has to be done by hand before the command can work"""
     def __init__(
         self,
         *,
@@ -915,10 +918,11 @@ class Finding(_message.Message):
         user: _builtins.str = ...,
         address: _builtins.str = ...,
         prefix: _builtins.bytes = ...,
+        first: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_ended", b"_ended", "_since", b"_since", "ended", b"ended", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended", b"_ended", "_since", b"_since", "address", b"address", "column", b"column", "command", b"command", "ended", b"ended", "fault", b"fault", "figures", b"figures", "link", b"link", "member", b"member", "on", b"on", "prefix", b"prefix", "rule", b"rule", "severity", b"severity", "since", b"since", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended", b"_ended", "_since", b"_since", "address", b"address", "column", b"column", "command", b"command", "ended", b"ended", "fault", b"fault", "figures", b"figures", "first", b"first", "link", b"link", "member", b"member", "on", b"on", "prefix", b"prefix", "rule", b"rule", "severity", b"severity", "since", b"since", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ended: _TypeAlias = _typing.Literal["ended"]  # noqa: Y015
     _WhichOneofArgType__ended: _TypeAlias = _typing.Literal["_ended", b"_ended"]  # noqa: Y015

@@ -3,6 +3,7 @@ the other members."""
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 from contextlib import suppress
@@ -99,3 +100,17 @@ def has_run_since(speaker: Speaker, words: LastWords) -> bool:
         newest = max((one.stat().st_mtime for one in files if one.name.endswith(".wal")), default=0)
         return newest > words.time / 1000 + LATE_WRITES
     return False
+
+
+def is_unused(data_dir: str, speaker: Speaker) -> bool:
+    """Whether it is certain that no process runs the member. Kvorum locks `FILE`. etcd does not,
+    but it locks the files of the log."""
+    try:
+        with open(Path(data_dir, FILE), "rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        for path in Path(speaker.wal).glob("*.wal"):
+            with open(path, "rb") as file:
+                os.lockf(file.fileno(), os.F_TEST, 0)
+    except OSError:
+        return False
+    return True

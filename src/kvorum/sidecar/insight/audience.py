@@ -68,7 +68,7 @@ FIELDS: Final[Mapping[str, _Seen]] = {
     "insightpb.DiagnoseResponse": _Seen("header facts findings next checks members"),
     "insightpb.Fact": _Seen("question severity answer detail detail_severity"),
     "insightpb.Finding": _Seen(
-        "rule severity fault figures since ended command on link member column",
+        "rule severity fault figures since ended first command on link member column",
         readers="prefix",
         root="user address",
     ),

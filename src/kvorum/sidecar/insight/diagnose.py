@@ -172,7 +172,7 @@ class Course:
         if watched:
             # If a member is not responding, it is unknown whether its disk is fast again. However,
             # the majority can be restored while the member named in that finding is still down.
-            silent = {finding.member for finding in found if finding.rule == "silent"}
+            silent = {one.member for one in found if one.rule in ("silent", "not-yet-valid")}
             self._ended += [
                 _ended(finding, now)
                 for identity, finding in self._known.items()

@@ -6,9 +6,11 @@ alarm is cleared, and a learner is added with the same URLs, so that the machine
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from contextlib import suppress
 from functools import partial
+from typing import Final
 
 from kvorum.client import Client
 from kvorum.client.data import Member
@@ -20,7 +22,7 @@ from kvorum.commands.tools.ctl.insights import MEMBERS
 from kvorum.commands.tools.ctl.show import write
 from kvorum.commands.tools.errors import Failure
 from kvorum.commands.tools.options import Invocation
-from kvorum.commands.up.replacing import persist
+from kvorum.commands.up.replacing import PAUSE, persist
 from kvorum.common import errors
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import insightpb
@@ -28,6 +30,8 @@ from kvorum.sidecar.insight.rules import advice
 
 Hashes = dict[str, tuple[int, int]]
 """By member name: the hash of its keys, and the revision of its last compaction."""
+_NOTICE_SECONDS: Final = 5.0
+"""How long to wait until the members' reports include a member that has just been added."""
 
 
 def corrupt_alarms(connection: Connection) -> list[int]:
@@ -112,10 +116,12 @@ def add_again(call: Invocation, client: Client, old: Member) -> None:
     )
     members = client.cluster.members()
     new = next(member for member in members if member.peer_urls == old.peer_urls)
-    if command := _rejoin_command(call, new):
+    report, reports = reported(Connection(call), new.id)
+    if command := advice.rejoin(report, reports):
+        where = "Run it on its machine" if advice.machine(report) else "Run it"
         write(
-            f"{old.name} can now rejoin and copy the data from the others. Its old data is kept. On"
-            f" its machine, run:\n{command}\n"
+            f"{old.name} can now rejoin. {advice.rejoining(report.launch)} {where}, then run"
+            f" `kvorumctl doctor` again:\n{command}\n"
         )
         return
     cluster = ",".join(
@@ -123,21 +129,32 @@ def add_again(call: Invocation, client: Client, old: Member) -> None:
         for member in members
         for url in member.peer_urls
     )
+    folder = report.launch.data_dir or "the value of its --data-dir"
     write(
-        f"{old.name} can now rejoin. On its machine, move its data directory away, and start it"
-        f" with these settings:\n    --initial-cluster={cluster} --initial-cluster-state=existing\n"
+        f"{old.name} can now rejoin. Run `kvorumctl doctor` on its machine, which may know a single"
+        f" command for that. If it does not, rename the data directory ({folder}), and start"
+        f" {old.name} in the same way as before, but with these settings:\n"
+        f"    --initial-cluster={cluster} --initial-cluster-state=existing\n"
         f"Once it is running, let it vote:\n    kvorumctl member promote {new.id:x}\n"
     )
 
 
-def _rejoin_command(call: Invocation, new: Member) -> str:
-    """Return the command for the member's machine; empty if the others do not know how it ran."""
-    connection = Connection(call)
-    for name in connection.endpoints:
-        with suppress(Error):  # etcd does not have this method
-            request = insightpb.MembersRequest()
-            reports = connection.ask(MEMBERS, request, at=connection.at(name)).members
-            for report in reports:
-                if report.id == new.id and (command := advice.rejoin(report, reports)):
-                    return command
-    return ""
+def reported(
+    connection: Connection, new: int
+) -> tuple[insightpb.MemberReport, list[insightpb.MemberReport]]:
+    """Return the report on a member that has just been added, and the reports on all members. The
+    first has no launch if no member knows how it ran."""
+    end = time.monotonic() + _NOTICE_SECONDS
+    while True:
+        is_early = False
+        for name in connection.endpoints:
+            with suppress(Error):  # etcd does not have this method
+                request = insightpb.MembersRequest()
+                reports = list(connection.ask(MEMBERS, request, at=connection.at(name)).members)
+                report = next((one for one in reports if one.id == new), None)
+                if report is not None and report.launch.data_dir:
+                    return report, reports
+                is_early |= report is None
+        if not is_early or time.monotonic() > end:
+            return insightpb.MemberReport(), []
+        time.sleep(PAUSE)

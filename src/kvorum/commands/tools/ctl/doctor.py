@@ -48,7 +48,7 @@ def doctor(call: Invocation) -> int:
 
 
 def exit_code(found: pb.DiagnoseResponse) -> int:
-    severities = [*(one.severity for one in found.facts), *(one.severity for one in found.findings)]
+    severities = [*map(_severity, found.facts), *(one.severity for one in found.findings)]
     if pb.FAILING in severities:
         return FAILING
     if found.facts[0].severity == pb.UNKNOWN:
@@ -56,18 +56,28 @@ def exit_code(found: pb.DiagnoseResponse) -> int:
     return WARNING if pb.WARNING in severities else SOUND
 
 
+def _severity(fact: pb.Fact) -> pb.Severity.ValueType:
+    """A line has only one mark, and a partial failure must not be marked as ok."""
+    return fact.detail_severity if fact.severity == pb.SOUND else fact.severity
+
+
 def lines(found: pb.DiagnoseResponse) -> Iterator[str]:
     """Yield the state of the cluster, then the findings with their commands."""
     for fact in found.facts:
         detail = f": {fact.detail}" if fact.detail else ""
-        yield f"{_WORDS[fact.severity]:<{_WIDTH}}{fact.answer}{detail}".rstrip(".")
+        yield f"{_WORDS[_severity(fact)]:<{_WIDTH}}{fact.answer}{detail}".rstrip(".")
     yield ""
-    for finding in (*found.findings, *found.next):
+    is_sound = exit_code(found) == SOUND
+    # A certificate that is valid for months only distracts from a problem that exists now.
+    later = [one for one in found.next if is_sound or one.rule != "certificate-later"]
+    for finding in (*found.findings, *later):
         yield f"{_WORDS[finding.severity]:<{_WIDTH}}{_text(finding)}"
+        if finding.first:
+            yield f"{'':<{_WIDTH}}first: {finding.first}"
         if finding.command:
             on = f"   (on {finding.on})" if finding.on else ""
             yield f"{'':<{_WIDTH}}do: {finding.command}{on}"
-    if not found.findings and found.facts[0].severity == pb.SOUND:
+    if not found.findings and _severity(found.facts[0]) == pb.SOUND:
         yield f"{_WORDS[pb.SOUND]:<{_WIDTH}}No problems found: {found.checks} checks passed."
 
 

@@ -1,5 +1,5 @@
 """Adds what the files of a member on this machine say to a diagnosis: how each member was started,
-and its own last words. The other members may not know these, or may all be down."""
+whether it runs, and its last words. The other members may not know these, or may all be down."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from kvorum.commands.up.home import home_here
+from kvorum.commands.up.home import Home, home_here, read
+from kvorum.commands.up.moving import follows_route, has_lost
 from kvorum.common.pb import insightpb as pb
-from kvorum.member.ipc.lastwords import Speaker, has_run_since, read_file
+from kvorum.member.ipc.lastwords import Speaker, has_run_since, is_unused, read_file
 from kvorum.sidecar.insight.lastwords import as_message
 from kvorum.sidecar.insight.launches import read_launches
-from kvorum.sidecar.insight.rules.stopped import explain
+from kvorum.sidecar.insight.rules.stopped import explain, not_running
 
 OF_ETCD: Final = "/var/lib/etcd"
 """The usual data directory of a member that was migrated from etcd."""
@@ -64,12 +65,29 @@ def add_local_words(found: pb.DiagnoseResponse, environ: Mapping[str, str]) -> N
     """Explain why a member is not responding, if its data directory is on this machine."""
     for data_dir in _data_dirs(environ):
         speaker, words = read_file(data_dir)
-        if speaker is None or words is None or has_run_since(speaker, words):
+        if speaker is None:
             continue
         for member in found.members:
-            if member.silence and _is_speaker(member, speaker):
+            if not member.silence or not _is_speaker(member, speaker):
+                continue
+            if words is not None and not has_run_since(speaker, words):
                 member.last_words.CopyFrom(as_message(words))
                 explain(found.findings, found.members)
+            elif not member.HasField("last_words") and is_unused(data_dir, speaker):
+                home = home_here(environ)
+                not_running(found.findings, member, _move(home) if data_dir == home.data else "")
+
+
+def _move(home: Home) -> str:
+    """Say that the machine has lost its member's address, if it has. The text is empty or starts
+    with a space."""
+    host = read(home.address).partition("\n")[0].partition(" ")[0]
+    if not has_lost(home, host):
+        return ""
+    lost = f" This machine no longer has the address {host}."
+    if follows_route(home):
+        return f"{lost} `kvorum up` moves the member to the new one."
+    return f"{lost} If it has a new one, start the member with `kvorum up --advertise NEW_ADDRESS`."
 
 
 def _is_speaker(member: pb.MemberReport, speaker: Speaker) -> bool:

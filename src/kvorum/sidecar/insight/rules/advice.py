@@ -67,6 +67,21 @@ def revive(launch: pb.Launch) -> str:
     return f"{resume} || ({launch.command})" if launch.command else resume
 
 
+def resuming(command: str) -> str:
+    """Explain a command from `revive`, if it needs that. The text is empty or starts with a
+    space."""
+    if not command.startswith("kill -CONT"):
+        return ""
+    otherwise = "; if the process is gone, the rest starts it again" if "||" in command else ""
+    return f" `kill -CONT` resumes its process in case it was suspended{otherwise}."
+
+
+def rejoining(launch: pb.Launch) -> str:
+    """Return a sentence that says what the command from `rejoin` does."""
+    old = "deletes its old data" if launch.by == pb.Launch.KUBERNETES else "sets its old data aside"
+    return f"This command {old} and starts it, so that it copies the data from the others."
+
+
 def rejoin(learner: pb.MemberReport, members: Iterable[pb.MemberReport]) -> str:
     """Return the command that starts a removed member as the ``learner`` that was added in its
     place. It keeps its settings, and its old data is set aside: see `member.bootstrap.rejoin`."""
@@ -93,14 +108,14 @@ def explain(silent: pb.MemberReport, members: Sequence[pb.MemberReport]) -> str:
     command = remedy(silent, members)
     if silent.silence == NEVER_STARTED:
         if command:
-            return f" This command lets {silent.launch.member} rejoin in its place."
+            return f" {rejoining(silent.launch)}"
         return (
             " Start it with the settings that `kvorumctl member add` printed. If it was added by"
             f" mistake, run `kvorumctl member remove {silent.id:x}`."
         )
     if _is_rejected(silent):
         return " Check its certificate, and the clocks of the machines."
-    start_it = "" if command else " Start it in the same way as before."
+    start_it = resuming(command) if command else " Start it in the same way as before."
     voters = [one for one in members if not one.learner]
     # A machine that refuses connections still exists, and only a majority can remove a member.
     if "refused" in silent.silence or 2 * sum(not one.silence for one in voters) <= len(voters):

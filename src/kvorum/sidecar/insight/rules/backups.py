@@ -75,7 +75,8 @@ def fact(scene: Scene) -> pb.Fact | None:
         detail = "cannot be restored"
     elif report.tested:
         tested = (scene.now - report.tested) / 1000
-        detail = f"tested {age(tested)} ago"
+        which = "an earlier one was " if report.tested < report.newest else ""
+        detail = f"{which}tested {age(tested)} ago"
         if tested > UNTESTED:
             severity = max(severity, pb.WARNING)
     elif report.encrypted:

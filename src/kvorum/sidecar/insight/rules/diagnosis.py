@@ -63,6 +63,7 @@ def diagnose(scene: Scene) -> pb.DiagnoseResponse:
         for finding in rule.look(scene):
             finding.rule = rule.name
             found.append(finding)
+    found = links.without_symptoms(found, scene)
     explain(found, scene.members)
     found.sort(key=lambda one: -one.severity)
     return pb.DiagnoseResponse(

@@ -18,6 +18,7 @@ from kvorum.sidecar.insight.rules.room import (
     WEEK,
     fill,
     first_full_disk,
+    has_room,
 )
 from kvorum.sidecar.insight.rules.scene import Scene, Writability
 from kvorum.sidecar.insight.rules.words import (
@@ -94,6 +95,8 @@ def _refused(scene: Scene) -> str:
         return ""
     if corrupt := scene.alarmed("CORRUPT"):
         return f"{corrupt[0].name}'s data differs from the other members' data"
+    if scene.alarmed("NOSPACE") and has_room(scene):
+        return "the NOSPACE alarm is still active"
     # Without an alarm, the next write that such a member receives raises one.
     if scene.alarmed("NOSPACE") or any(fill(member) >= 1 for member in scene.answering):
         return "the database is full"
@@ -155,12 +158,14 @@ def space(scene: Scene) -> pb.Fact:
     if tight is not None and left < full_in and not scene.alarmed("NOSPACE"):
         return pb.Fact(
             severity=pb.FAILING if left < DAY else pb.WARNING if left < WEEK else pb.SOUND,
-            answer=f"Full in {age(left)}",
+            answer=f"Disk full in {age(left)}",
             detail=f"{size(tight.disk_free)} free on {tight.name}'s disk",
         )
     if not worst.quota:
-        return pb.Fact(answer=f"{size(worst.db_size)} used", detail="no quota")
+        return pb.Fact(answer=f"Database uses {size(worst.db_size)}", detail="no quota")
     used = f"{percent(fill(worst))} of {size(worst.quota)} used"
+    if scene.alarmed("NOSPACE") and has_room(scene):
+        return pb.Fact(answer="The database has free space again", detail=used)
     if scene.alarmed("NOSPACE"):
         return pb.Fact(severity=pb.FAILING, answer="The database is full", detail=used)
     left = full_in
@@ -170,9 +175,10 @@ def space(scene: Scene) -> pb.Fact:
     elif fill(worst) >= NEARLY_FULL or left < WEEK:
         severity = pb.WARNING
     if left < inf:
-        return pb.Fact(severity=severity, answer=f"Full in {age(left)}", detail=used)
+        return pb.Fact(severity=severity, answer=f"Database full in {age(left)}", detail=used)
     detail = f"{size(worst.db_size)} of {size(worst.quota)}"
-    return pb.Fact(severity=severity, answer=f"{percent(fill(worst))} full", detail=detail)
+    answer = f"Database is {percent(fill(worst))} full"
+    return pb.Fact(severity=severity, answer=answer, detail=detail)
 
 
 def certificates(scene: Scene) -> pb.Fact:

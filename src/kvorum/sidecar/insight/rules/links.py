@@ -65,6 +65,8 @@ def cut_off(scene: Scene) -> Iterator[pb.Finding]:
             fault=f"{member.name} is running, but is cut off from the other members.",
             figures=f"It cannot connect to {listed(one.target.name for one in own)}:"
             f" {own[0].link.error}. {_check(own)}",
+            command=_list_rules(own),
+            on=member.name,
             link="#/members",
             member=member.name,
             column="state",
@@ -92,19 +94,35 @@ def _broken(fault: str, breaks: list[Break]) -> pb.Finding:
         severity=pb.WARNING,
         fault=fault,
         figures=f"{sentence(breaks[0].link.error)} {_check(breaks)}",
+        command=_list_rules(breaks),
+        # Rules for incoming connections are the more common ones.
+        on=breaks[0].target.name,
         link="#/members",
         member=breaks[0].target.name,
         column="state",
     )
 
 
+def _is_about_tls(breaks: list[Break]) -> bool:
+    return any(word in one.link.error for one in breaks for word in ("certificate", "TLS"))
+
+
+def _list_rules(breaks: list[Break]) -> str:
+    """Return the command that shows a machine's firewall, if that may be the cause."""
+    return "" if _is_about_tls(breaks) else "nft list ruleset || iptables-save"
+
+
 def _check(breaks: list[Break]) -> str:
     """Say where to look for the cause."""
-    if any(word in one.link.error for one in breaks for word in ("certificate", "TLS")):
-        names = sorted({name for one in breaks for name in one.ends})
+    names = sorted({name for one in breaks for name in one.ends})
+    if _is_about_tls(breaks):
         return f"Check the peer certificates and the clocks on {listed(names)}."
     paths = listed(f"from {one.source.name} to {one.link.url}" for one in breaks)
-    return f"Check the firewalls and routes {paths}."
+    where = "both machines" if len(names) == 2 else "all of these machines"
+    return (
+        f"Connections {paths} must be allowed. Check the routes, and the incoming and outgoing"
+        f" firewall rules on {where}. This command lists the rules."
+    )
 
 
 def too_early(scene: Scene) -> Iterator[pb.Finding]:
@@ -155,10 +173,24 @@ def _rejecting(scene: Scene) -> Iterator[pb.Finding]:
             yield pb.Finding(
                 severity=pb.WARNING,
                 fault=f"{member.name}'s clock is probably wrong.",
-                figures=f"It rejects the certificates of {listed(sources)}, as a machine does whose"
-                " clock is so far behind that they are not yet valid.",
+                figures=f"It rejects the certificates of {listed(sources)}, so it cannot work with"
+                " them. If a clock is far behind, certificates appear to be not yet valid.",
                 command="timedatectl set-ntp true",
                 on=member.name,
                 member=member.name,
                 column="clock_offset",
             )
+
+
+def without_symptoms(findings: list[pb.Finding], scene: Scene) -> list[pb.Finding]:
+    """Drop the findings about failed TLS handshakes that a wrong clock explains. They would look
+    like a second fault."""
+    wrong = {one.member for one in findings if one.rule == "not-yet-valid"}
+    explained = {
+        member.name
+        for member in scene.silent
+        # A finding without a member is about the clock of the machine that asks.
+        if wrong & {member.name, ""}
+        and (_TOO_EARLY in member.silence or _REJECTED in member.silence)
+    }
+    return [one for one in findings if one.rule != "silent" or one.member not in explained]

@@ -103,7 +103,9 @@ def slow_calls(scene: Scene) -> Iterator[pb.Finding]:
         yield pb.Finding(
             severity=pb.WARNING,
             fault=f"Requests to {member.name} are slow.",
-            figures=f"Their p99 latency is {seconds(member.call_p99)}{than}.",
+            figures=f"Their p99 latency is {seconds(member.call_p99)}{than}. Resolve any other"
+            " problems first. If there are none, run `kvorumctl top` to find the clients that cause"
+            f" the load, and check whether other programs keep {member.name}'s machine busy.",
             link="#/traffic",
             member=member.name,
             column="call_p99",

@@ -6,7 +6,15 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules.advice import explain, grow, inviter, machine, remedy
+from kvorum.sidecar.insight.rules.advice import (
+    NEVER_STARTED,
+    explain,
+    grow,
+    inviter,
+    machine,
+    remedy,
+    resuming,
+)
 from kvorum.sidecar.insight.rules.scene import Scene, Writability
 from kvorum.sidecar.insight.rules.words import is_or_are, listed, members, number, sentence
 
@@ -40,12 +48,15 @@ def no_majority(scene: Scene) -> Iterator[pb.Finding]:
     elif not is_sure:
         fault = "No member can be reached from this machine."
         figures = "Either the members are down, or this machine is cut off from them."
+    command = remedy(last, scene.members)
+    if not is_sure:  # otherwise, `silent` explains the command
+        figures += resuming(command)
     yield pb.Finding(
         severity=pb.FAILING,
         fault=fault,
         figures=figures,
         since=lost_at(scene) or None,
-        command=remedy(last, scene.members),
+        command=command,
         on=machine(last),
         member=last.name,
         column="state",
@@ -116,10 +127,15 @@ def silent(scene: Scene) -> Iterator[pb.Finding]:
         if len(tried) == 1 < len(scene.answering) and "refused" not in member.silence:
             fault = f"{member.name} is not responding to {tried[0]}."
             doubt = " No other member could confirm this, so the network may be at fault."
+        why = sentence(member.silence)
+        # Until it starts, the cluster knows a member that rejoins only by its new ID.
+        if member.silence == NEVER_STARTED and member.launch.member:
+            fault, doubt = f"{member.launch.member} has not rejoined the cluster yet.", ""
+            why = "It was removed and added again, but has not been started since."
         yield pb.Finding(
             severity=pb.WARNING,
             fault=fault,
-            figures=f"{sentence(member.silence)}{doubt}{stops}{advice}",
+            figures=f"{why}{doubt}{stops}{advice}",
             since=member.last_heard or None,
             command=remedy(member, scene.members),
             on=machine(member),

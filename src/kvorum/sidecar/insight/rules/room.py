@@ -36,14 +36,19 @@ def fill(member: pb.MemberReport) -> float:
     return member.db_size / member.quota if member.quota else 0.0
 
 
+def has_room(scene: Scene) -> bool:
+    """Whether enough space is free to clear a NOSPACE alarm. With less, it would soon be raised
+    again."""
+    return all(fill(member) < NEARLY_FULL for member in scene.answering)
+
+
 def full(scene: Scene) -> Iterator[pb.Finding]:
     """Report that the NOSPACE alarm is active."""
     alarmed = scene.alarmed("NOSPACE")
     if not alarmed:
         return
     worst = max(scene.answering or alarmed, key=fill)
-    # With less free space than this, the alarm would soon be raised again.
-    still = fill(worst) >= NEARLY_FULL
+    still = not has_room(scene)
     used = f"It uses {size(worst.db_size)} of its {size(worst.quota)} quota."
     command, step = make_room(scene, worst)
     if not still:
@@ -75,7 +80,8 @@ def make_room(scene: Scene, member: pb.MemberReport) -> tuple[str, str]:
         # Without the flag, the command returns before the space is free.
         return (
             f"kvorumctl compaction {revision} --physical",
-            f"Delete old versions of keys, {_AGAIN}",
+            f"Delete the history before revision {revision}, {_AGAIN} All current values are kept,"
+            " but that history is lost for good.",
         )
     if free and member.db_size_in_use < NEARLY_FULL * member.quota <= member.db_size:
         return defrag

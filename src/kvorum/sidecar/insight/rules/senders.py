@@ -16,6 +16,9 @@ MANY_CALLS: Final = 500
 """Requests per second. Fewer are never a problem."""
 MANY_BYTES: Final = 20e6
 """Bytes per second."""
+REPEATED: Final = (5, 5e6)
+"""Requests and bytes per second that are too many together. On a busy machine, a loop that reads
+large values stays below `MANY_BYTES`. A single large response, such as a snapshot, is no loop."""
 
 
 def flood(scene: Scene) -> Iterator[pb.Finding]:
@@ -26,7 +29,8 @@ def flood(scene: Scene) -> Iterator[pb.Finding]:
     everything = scene.traffic.all
     for sender in scene.traffic.senders:
         calls = sender.calls >= max(MANY_CALLS, MOST * everything.calls)
-        loud = sender.bytes >= max(MANY_BYTES, MOST * everything.bytes)
+        least = REPEATED[1] if sender.calls >= REPEATED[0] else MANY_BYTES
+        loud = sender.bytes >= max(least, MOST * everything.bytes)
         if (calls or loud) and (_grown(scene, sender) or _suffers(scene)):
             yield _flooding(sender, everything)
 

@@ -7,7 +7,7 @@ from shlex import quote
 from typing import Final
 
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules.advice import largest_files, machine, replace, start
+from kvorum.sidecar.insight.rules.advice import largest_files, machine, replace, resuming, start
 
 _WHY: Final = {
     pb.LastWords.OTHER: "of an error",
@@ -33,16 +33,40 @@ def explain(findings: Iterable[pb.Finding], members: Sequence[pb.MemberReport]) 
         words = member.last_words
         if finding.rule == "silent":
             finding.fault = f"{member.name} stopped because {why(words)}."
-            finding.figures = f"Error: {words.error.rstrip('.')}. {what_to_do(words)}"
-            if words.cause == pb.LastWords.DISK_FULL and (largest := largest_files(member)):
-                finding.figures += f" To find the largest files, run `{largest}`."
+            finding.figures = f"Error: {words.error.rstrip('.')}."
+            if words.cause == pb.LastWords.DAMAGED:
+                finding.figures += f" {what_to_do(words)}"
             finding.since = words.time
-        finding.command, finding.on = start(member.launch), machine(member)
+        # A start alone would fail in the same way again.
+        finding.first = "" if words.cause == pb.LastWords.DAMAGED else what_to_do(words)
+        if words.cause == pb.LastWords.DISK_FULL and (largest := largest_files(member)):
+            finding.first += f" To find the largest files, run `{largest}`."
+        _advise_start(finding, member)
         if words.cause == pb.LastWords.DAMAGED:
             if has_majority:
                 finding.command, finding.on = replace(member), ""
             else:
                 finding.command = f"kvorumutl verify {quote(words.place)}" if words.place else ""
+
+
+def not_running(findings: Iterable[pb.Finding], member: pb.MemberReport, more: str) -> None:
+    """Rewrite the findings about a member of this machine that is known to have no process.
+    ``more`` is appended to the evidence."""
+    for finding in findings:
+        if finding.member != member.name or finding.HasField("ended"):
+            continue
+        if finding.rule in ("silent", "no-majority"):
+            _advise_start(finding, member)
+        if finding.rule == "silent":
+            finding.fault = f"{member.name} is not running."
+            finding.figures = f"No process on this machine uses its data directory.{more}"
+            if not finding.command:
+                finding.figures += " Start it in the same way as before."
+
+
+def _advise_start(finding: pb.Finding, member: pb.MemberReport) -> None:
+    finding.figures = finding.figures.replace(resuming(finding.command), "")
+    finding.command, finding.on = start(member.launch), machine(member)
 
 
 def why(words: pb.LastWords) -> str:
@@ -72,7 +96,7 @@ def what_to_do(words: pb.LastWords) -> str:
         case pb.LastWords.PORT_IN_USE:
             port = place.rpartition(":")[2]
             shown = f" (`ss -ltnp sport = :{port}` shows it)" if port.isdecimal() else ""
-            return f"Stop that program{shown}, then start the member again."
+            return f"Stop the program that uses the port{shown}, then start the member again."
         case pb.LastWords.CANNOT_LISTEN:
             return (
                 f"Check that the machine still has {place or 'the address'} (see `ip address`), or"

@@ -96,9 +96,9 @@ function Compared({ members, chosen, findings, now }) {
 }
 
 /** @param {{ finding: pb.Finding }} props */
-function Advice({ finding: { severity, fault, figures, command, on } }) {
+function Advice({ finding: { severity, fault, figures, first, command, on } }) {
   return html`<li>
-    <span><${Mark} is=${severity ?? "SOUND"} /> <b>${fault}</b> ${figures}</span>
+    <span><${Mark} is=${severity ?? "SOUND"} /> <b>${fault}</b> ${figures}${first && html`<br /><b>First:</b> ${first}`}</span>
     ${command && html`<${Command} text=${command} on=${on} />`}
   </li>`;
 }

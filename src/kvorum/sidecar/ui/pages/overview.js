@@ -100,14 +100,14 @@ const LINKS = {
 
 /** @param {{ finding: pb.Finding }} props */
 function Found({ finding }) {
-  const { severity = "SOUND", fault, figures, since, ended, command, on, link = "", column } = finding;
+  const { severity = "SOUND", fault, figures, since, ended, first, command, on, link = "", column } = finding;
   const is = ended ? "SOUND" : severity;
   const page = /^#\/(\w+)/.exec(link)?.[1] ?? "";
   const label = column === "certificates" ? "Show certificates" : (LINKS[page] ?? "Show details");
   return html`<li class="three ${ended ? "quiet" : ""}">
     <p class="both">
       <${Mark} is=${is} />
-      <span><b>${fault}</b> ${figures}${ended && " This message will disappear in a minute."}</span>
+      <span><b>${fault}</b> ${figures}${first && html`<br /><b>First:</b> ${first}`}${ended && " This message will disappear in a minute."}</span>
       ${since && html`<span class="quiet when"><${When} at=${number(ended ?? since)} hasEnded=${Boolean(ended)} /></span>`}
     </p>
     ${!ended && html`<p>${command ? html`<${Command} text=${command} on=${on} />` : link.startsWith("#/") && html`<a href=${link}>${label}</a>`}</p>`}
