@@ -50,7 +50,7 @@ HOT = {
     ),
     "member/raft": (
         "codec core election following heartbeat log membership plausible progress quorum rawnode"
-        " read_only reads ready replication sizes step tracker types unstable wire"
+        " read_only reads replication sizes step tracker types wire"
     ),
     "member/server": "reactions",
     "member/server/apply": "answers applier entries entry_check v2request",

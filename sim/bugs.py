@@ -31,15 +31,15 @@ from kvorum.member.mvcc.watch.types import WatcherState
 from kvorum.member.peer.status import PeerStatus
 from kvorum.member.raft import confchange, core, election, following, quorum, reads, step, tracker
 from kvorum.member.raft.log import RaftLog
+from kvorum.member.raft.rawnode import RawNode
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import NO_LIMIT, ConfState, EntryID, HardState, MsgType, StateType
-from kvorum.member.raft.unstable import Unstable
 from kvorum.member.server.apply import meta
 from kvorum.member.server.apply.entries import StateMachine
 from kvorum.member.server.cluster.cluster_work import ClusterWork
 from kvorum.member.server.cluster.promises import Promises
+from kvorum.member.server.consensus import raftnode
 from kvorum.member.server.consensus.message_filter import MessageFilter
-from kvorum.member.server.consensus.raftnode import RaftNode
 from kvorum.member.server.consensus.reads import LinearizableReads
 from kvorum.member.server.disk import logwriter
 from kvorum.member.server.disk.logwriter import LogWriter
@@ -195,18 +195,7 @@ def _vote_answered_early(p: Patches) -> None:
 @bug("votes-asked-for-early", within=100)
 def _votes_asked_for_early(p: Patches) -> None:
     """A candidate asks for votes while its own is on its way to its disk."""
-
-    def made(append: Any) -> Any:
-        def hasty(self: RaftNode, message: Any) -> None:
-            requests = [m for m in message.responses if m.type is MsgType.VOTE]
-            if requests:
-                self._deliver(requests)
-                message.responses = [m for m in message.responses if m not in requests]
-            append(self, message)
-
-        return hasty
-
-    p.wrap(RaftNode, "_append", made)
+    p.set(raftnode, "_hold_vote_requests", lambda messages, write: messages)
 
 
 def _early(p: Patches, kind: MsgType) -> None:
@@ -252,14 +241,21 @@ def _tail_not_cut_at_start(p: Patches) -> None:
 @bug("unstable-taken-for-stable", within=200)
 def _unstable_taken_for_stable(p: Patches) -> None:
     """The word that a write is done counts for entries that have replaced the written ones."""
-    stable_to = Unstable.stable_to
 
-    def gullible(self: Unstable, last: EntryID) -> None:
-        term = self.term(last.index)
-        stable_to(self, last if term is None else EntryID(term, last.index))
+    def made(persisted: Any) -> Any:
+        def gullible(self: RawNode, write: Any) -> Any:
+            log, last, write.last = self.raft.log, write.last, None
+            released = persisted(self, write)
+            if last is not None and log.offset <= last.index <= log.last_index():
+                log._term_before = log.unstable[last.index - log.offset].term
+                del log.unstable[: last.index - log.offset + 1]
+                log.offset = Index(last.index + 1)
+                log.unwritten = max(log.unwritten, log.offset)
+            return released
 
-    p.set(Unstable, "stable_to", gullible)
-    p.set(step, "_on_older_append", step._on_storage_append_response)
+        return gullible
+
+    p.wrap(RawNode, "persisted", made)
 
 
 # Elections and commits

@@ -206,7 +206,7 @@ class Ledger:
         if commit != life.commit:
             self._committed(life, commit)
         life.config = raft.tracker.config
-        storage: Any = raft.log._storage
+        storage: Any = raft.log.storage
         terms = [entry.term for entry in storage._entries[-TAIL:]]
         if terms != sorted(terms):
             self.complain(
@@ -379,7 +379,7 @@ def _has(raft: Raft, index: int, term: int | None) -> bool:
     """
     if index < raft.log.first_index():
         return True
-    storage = raft.log._storage
+    storage = raft.log.storage
     return index <= storage.last_index() and storage.term(Index(index)) == term
 
 

@@ -1,25 +1,14 @@
-"""Asynchronous storage writes: what is handed out when, and what each response sets free."""
+"""Writes and batches in progress: what is handed out when, and what each completion releases."""
 
 from __future__ import annotations
 
 import pytest
-from raftlab.driver import BASE, Driver, ids, log_of, storage_with
+from raftlab.driver import BASE, Driver, ids, log_of, storage_with, store
 
-from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.errors import InvariantViolation
-from kvorum.member.raft.ready import Ready
+from kvorum.common.types import Index, Term
+from kvorum.member.raft.rawnode import Write
 from kvorum.member.raft.storage import MemoryStorage
-from kvorum.member.raft.types import (
-    EMPTY_HARD_STATE,
-    LOCAL_APPEND_THREAD,
-    LOCAL_APPLY_THREAD,
-    ConfState,
-    Entry,
-    Message,
-    MsgType,
-    Snapshot,
-    SnapshotMetadata,
-)
+from kvorum.member.raft.types import ConfState, Entry, Message, MsgType, Snapshot, SnapshotMetadata
 
 LAST = {"log_term": Term(1), "index": BASE}
 
@@ -28,36 +17,27 @@ class Async(Driver):
     """Work for the storage piles up until the test says that it is done."""
 
     def __init__(self, number: int, storage: MemoryStorage, **config: object) -> None:
-        super().__init__(number, storage, async_storage_writes=True, **config)
-        self.appends: list[Message] = []
-        self.applies: list[Message] = []
+        super().__init__(number, storage, **config)
+        self.appends: list[Write] = []
+        self.applies: list[list[Entry]] = []
 
-    def _carry_out(self, rd: Ready) -> None:
-        for m in rd.messages:
-            if m.to == LOCAL_APPEND_THREAD:
-                self.appends.append(m)
-            elif m.to == LOCAL_APPLY_THREAD:
-                self.applies.append(m)
-            else:
-                self.sent.append(m)
+    def write(self, write: Write) -> None:
+        self.appends.append(write)
+
+    def apply(self, entries: list[Entry]) -> None:
+        self.applies.append(entries)
 
     def append_done(self) -> list[Message]:
-        """The oldest write is durable; returns what may now leave for others."""
-        m = self.appends.pop(0)
-        self._persist(m.hard_state, m.entries, m.snapshot)
-        return self._deliver(m)
+        """Complete the oldest write, and return the messages that it releases."""
+        write = self.appends.pop(0)
+        store(self.storage, write)
+        released = self.node.persisted(write)
+        self.settle()
+        return released
 
     def apply_done(self) -> None:
-        m = self.applies.pop(0)
-        self._apply(m.entries)
-        self._deliver(m)
-
-    def _deliver(self, m: Message) -> list[Message]:
-        for response in m.responses:
-            if response.to == self.id:
-                self.node.step(response)
+        super().apply(self.applies.pop(0))
         self.settle()
-        return [response for response in m.responses if response.to != self.id]
 
 
 def asynchronous(number: int, voters: tuple[int, ...], *terms: int, **config: object) -> Async:
@@ -85,31 +65,61 @@ def async_leader(*voters: int, **config: object) -> Async:
     return leader
 
 
-def test_there_is_nothing_to_advance():
-    with pytest.raises(InvariantViolation, match="Advance must not be called"):
-        asynchronous(1, (1,)).node.advance()
+def test_writes_must_complete_in_order():
+    leader = async_leader(1)
+    leader.propose(b"a").settle().propose(b"b").settle()
+    first, second = leader.appends
+    store(leader.storage, first)
+    store(leader.storage, second)
+    leader.node.persisted(second)
+    with pytest.raises(AssertionError):
+        leader.node.persisted(first)
+
+
+def test_entries_must_be_in_the_storage_when_their_write_is_reported():
+    follower = asynchronous(2, (1, 2, 3), 1)
+    follower.receive(MsgType.APP, 1, 2, entries=log_of(2), **LAST).settle()
+    with pytest.raises(AssertionError):
+        follower.node.persisted(follower.appends[0])
+
+
+def test_a_candidate_counts_its_own_vote_once_it_is_durable():
+    member = asynchronous(1, (1,))
+    member.node.campaign()
+    assert member.settle().lead == 0
+    member.append_done()
+    assert member.lead == 1
+
+
+def test_a_leader_ignores_its_own_acknowledgement_from_an_older_term():
+    """Entry 3 of term 1 is being written when term 3 puts another entry at index 3."""
+    member = async_leader(1, 2, 3)
+    member.propose(b"a", b"b").settle()
+    member.receive(MsgType.APP, 2, 2, entries=log_of(2, after=2), log_term=Term(1), index=Index(2))
+    member.settle().node.campaign()
+    member.settle().receive(MsgType.VOTE_RESP, 2, 3).receive(MsgType.VOTE_RESP, 3, 3).settle()
+    member.receive(MsgType.APP_RESP, 2, 3, index=Index(4)).settle()
+    assert (member.lead, member.terms()) == (1, [1, 2, 3])
+    member.append_done()  # acknowledges index 4, in term 1
+    assert member.committed == 2
+    while member.appends:
+        member.append_done()
+    assert member.committed == 4
 
 
 def test_a_batch_through_a_sole_voter():
     leader = async_leader(1)
     leader.propose(b"a", b"b").settle()
     [write] = leader.appends
-    assert (write.type, write.from_) == (MsgType.STORAGE_APPEND, 1)
     assert [e.data for e in write.entries] == [b"a", b"b"]
-    assert write.hard_state == EMPTY_HARD_STATE
-    assert [(m.type, m.to) for m in write.responses] == [
-        (MsgType.APP_RESP, 1),
-        (MsgType.STORAGE_APPEND_RESP, 1),
-    ]
+    assert write.hard_state is None
     assert leader.applies == []
     leader.append_done()
     [apply] = leader.applies
-    assert (apply.type, apply.from_, apply.term) == (MsgType.STORAGE_APPLY, 1, 0)
-    assert apply.entries == write.entries
-    assert all(one is other for one, other in zip(apply.entries, write.entries, strict=True))
+    assert all(one is other for one, other in zip(apply, write.entries, strict=True))
     # The new commit index goes to disk with whatever is written next; nobody waits for it.
     [commit] = leader.appends
-    assert (commit.hard_state.commit, list(commit.responses)) == (4, [])
+    assert (commit.hard_state.commit, commit.held) == (4, [])
     assert leader.node.raft.log.applied == 2
     leader.apply_done()
     assert leader.node.raft.log.applied == 4
@@ -124,7 +134,7 @@ def test_writes_are_pipelined():
     assert leader.committed == 3
     leader.append_done()
     assert leader.committed == 4
-    assert [[e.data for e in m.entries] for m in leader.applies] == [[b"0"], [b"1"]]
+    assert [[e.data for e in batch] for batch in leader.applies] == [[b"0"], [b"1"]]
 
 
 def test_appends_leave_before_the_leaders_own_write_is_done():
@@ -146,7 +156,7 @@ def test_a_committed_entry_is_not_applied_before_it_is_durable_here():
     leader.settle()
     assert (leader.committed, leader.applies) == (3, [])
     leader.append_done()
-    assert [e.data for e in leader.applies[0].entries] == [b"a"]
+    assert [e.data for e in leader.applies[0]] == [b"a"]
 
 
 def test_a_follower_answers_when_its_write_is_done():
@@ -184,9 +194,9 @@ def test_the_same_entries_written_again_do_not_count_as_durable_too_early():
         follower.append_done()
         assert follower.storage.entries(Index(2), Index(3), 0)[0].data == stored
         assert log.entries_from(Index(2), 0)[0].data == b"a"
-        assert log.unstable.offset == 2
+        assert log.offset == 2
     follower.append_done()
-    assert log.unstable.offset == 3
+    assert log.offset == 3
     assert log.entries_from(Index(2), 0)[0].data == b"a"
 
 
@@ -196,12 +206,12 @@ def test_a_word_of_an_old_term_is_made_good_by_the_next_write():
     follower.receive(MsgType.HEARTBEAT, 3, 2).settle()
     first, second = follower.appends
     assert (second.hard_state.term, list(second.entries)) == (2, [])
-    assert (second.responses[-1].index, second.responses[-1].log_term) == (2, 1)
+    assert second.last == (1, 2)
     follower.append_done()
-    assert follower.raft.log.unstable.offset == 2
+    assert follower.raft.log.offset == 2
     follower.append_done()
-    assert follower.raft.log.unstable.offset == 3
-    assert first.responses[-1].term == 1
+    assert follower.raft.log.offset == 3
+    assert first.term == 1
 
 
 @pytest.mark.parametrize("later_term", [False, True])
@@ -212,28 +222,25 @@ def test_a_snapshot_is_taken_over_when_it_is_written(later_term):
     if later_term:
         follower.receive(MsgType.HEARTBEAT, 3, 2).settle()
     assert follower.appends[0].snapshot == Snapshot(b"s", meta)
-    assert follower.raft.log.unstable.snapshot is not None
+    assert follower.raft.log.unstable_snapshot is not None
     assert [m.index for m in follower.append_done()] == [9]
-    assert follower.raft.log.unstable.snapshot is None
+    assert follower.raft.log.unstable_snapshot is None
     assert follower.node.raft.log.applied == 9
 
 
-def test_unapplied_bytes_are_bounded_over_several_readies():
-    leader = async_leader(1, max_committed_size_per_ready=20, max_size_per_msg=1 << 20)
-    for _ in range(4):
-        leader.propose(b"x" * 15).settle()
-        while leader.appends:
-            leader.append_done()
-    assert [len(m.entries) for m in leader.applies] == [1]
-    leader.apply_done()
-    assert [len(m.entries) for m in leader.applies] == [1]
-    while leader.applies:
-        leader.apply_done()
-    assert len(leader.data()) == 4
+def test_a_newer_snapshot_stays_unstable_when_an_older_one_is_written():
+    follower = asynchronous(2, (1, 2, 3))
+    for index in (9, 12):
+        meta = SnapshotMetadata(ConfState(voters=ids(1, 2, 3)), Index(index), Term(1))
+        follower.receive(MsgType.SNAP, 1, 1, snapshot=Snapshot(b"s", meta)).settle()
+    follower.append_done()
+    assert (follower.raft.log.applied, follower.raft.log.first_index()) == (9, 13)
+    follower.append_done()
+    assert (follower.raft.log.applied, follower.raft.log.unstable_snapshot) == (12, None)
 
 
-def test_an_empty_apply_response_says_nothing():
-    leader = async_leader(1)
-    m = Message(MsgType.STORAGE_APPLY_RESP, MemberID(1), LOCAL_APPLY_THREAD)
-    leader.node.step(m)
-    assert leader.node.raft.log.applied == 2
+def test_a_batch_to_apply_is_limited():
+    leader = async_leader(1, max_apply_size=50)
+    leader.propose(*[b"x" * 15] * 5).settle()
+    leader.append_done()
+    assert [len(batch) for batch in leader.applies] == [2, 2, 1]

@@ -136,7 +136,7 @@ def test_a_learner_votes_nevertheless():
 
 @pytest.mark.parametrize("pages", [1, 1 << 20])
 def test_who_has_a_change_to_apply_does_not_campaign(pages):
-    member = lone(1, (1, 2, 3), max_committed_size_per_ready=pages)
+    member = lone(1, (1, 2, 3), max_apply_size=pages)
     kind, data = encode_conf_change(ConfChange(node_id=MemberID(4)))
     entries = [*log_of(1), Entry(Term(1), Index(3), kind, data)]
     member.receive(MsgType.APP, 2, 1, entries=entries, commit=Index(3), **LAST)

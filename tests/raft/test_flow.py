@@ -7,14 +7,11 @@ from raftlab.driver import BASE, Driver, ids, log_of, lone, network, storage_wit
 
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.raft.errors import (
-    LogCompacted,
     ProposalDropped,
     RaftError,
-    SnapshotTemporarilyUnavailable,
 )
 from kvorum.member.raft.progress import ProgressState
 from kvorum.member.raft.sizes import entries_size
-from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import ConfState, Message, MsgType, Snapshot, SnapshotMetadata
 
 PROBE, REPLICATE, SNAPSHOT = ProgressState.PROBE, ProgressState.REPLICATE, ProgressState.SNAPSHOT
@@ -180,23 +177,6 @@ def test_what_rides_along_comes_back_with_the_committed_entry():
 # --- snapshots
 
 
-class NotYet(MemoryStorage):
-    """Has no snapshot ready; or loses its entries between two looks."""
-
-    ready = False
-    loses = False
-
-    def snapshot(self) -> Snapshot:
-        if not self.ready:
-            raise SnapshotTemporarilyUnavailable
-        return super().snapshot()
-
-    def entries(self, lo, hi, max_size):
-        if self.loses:
-            raise LogCompacted
-        return super().entries(lo, hi, max_size)
-
-
 def behind(**config) -> Driver:
     """A leader that has compacted what member 2 needs, and knows that it does."""
     leader = lone(1, (1, 2, 3), 1, 1, 1, term=1, **config).win().acknowledge(3)
@@ -253,26 +233,6 @@ def test_a_silent_member_gets_no_snapshot():
     leader.propose(b"a")
     assert [m.type for m in leader.take() if m.to == 2] == []
     assert peer(leader).state is PROBE
-
-
-@pytest.mark.parametrize("loses", [True, False], ids=["entry", "term"])
-def test_a_snapshot_that_is_not_ready_is_asked_for_again(loses):
-    state = ConfState(voters=ids(1, 2))
-    storage = NotYet()
-    storage.apply_snapshot(Snapshot(b"s", SnapshotMetadata(state, BASE, Term(1))))
-    leader = Driver(1, storage).win().acknowledge(2)
-    leader.take()
-    # Member 2 has lost everything; what it needs is gone, or goes while it is looked for.
-    storage.loses = loses
-    pr = peer(leader)
-    pr.match = Index(0)
-    pr.become_probe()
-    pr.next = Index(2 if loses else 1)
-    leader.receive(MsgType.HEARTBEAT_RESP, 2, 1)
-    assert leader.take() == []
-    storage.ready = True
-    leader.receive(MsgType.HEARTBEAT_RESP, 2, 1)
-    assert [m.type for m in leader.take()] == [MsgType.SNAP]
 
 
 def test_a_follower_takes_a_snapshot_and_goes_on_from_it():

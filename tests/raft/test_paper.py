@@ -120,9 +120,10 @@ def test_5_2_a_follower_votes_once_a_term_first_come_first_served(vote, asker, r
 def test_5_2_a_vote_is_durable_before_it_is_sent():
     follower = lone(1, (1, 2, 3))
     follower.receive(MsgType.VOTE, 2, 1, log_term=Term(1), index=BASE)
-    rd = follower.node.ready()
-    assert (rd.hard_state.vote, rd.must_sync) == (2, True)
-    assert [m.type for m in rd.messages] == [MsgType.VOTE_RESP]
+    write = follower.node.take_unstable()
+    assert (write.hard_state.vote, write.must_sync) == (2, True)
+    assert follower.node.take_messages() == []
+    assert [m.type for m in follower.node.persisted(write)] == [MsgType.VOTE_RESP]
 
 
 @pytest.mark.parametrize("term", [1, 2])
@@ -227,7 +228,7 @@ def test_5_3_a_follower_replaces_what_conflicts_and_keeps_what_agrees(prev, sent
     )
     follower.settle()
     assert follower.terms() == log
-    written = [e.index for rd in follower.readies for e in rd.entries]
+    written = [e.index for write in follower.written for e in write.entries]
     assert written == fresh
     assert [e.term for e in follower.storage.entries(Index(2), Index(2 + len(log)), 1 << 20)] == log
 
@@ -314,8 +315,8 @@ def test_5_4_2_only_entries_of_the_own_term_commit_by_counting(index, committed)
 
 def test_6_only_one_change_is_under_way_at_a_time():
     leader = lone(1, (1, 2, 3)).win().acknowledge(2, 3)
-    leader.node.propose_conf_change(ConfChange(node_id=MemberID(4)))
-    leader.node.propose_conf_change(ConfChange(node_id=MemberID(5)))
+    leader.propose_change(ConfChange(node_id=MemberID(4)))
+    leader.propose_change(ConfChange(node_id=MemberID(5)))
     leader.settle().acknowledge(2, 3)
     assert leader.raft.tracker.config.voters == {1, 2, 3, 4}
     assert leader.applied[-1].data == b""
@@ -323,7 +324,7 @@ def test_6_only_one_change_is_under_way_at_a_time():
 
 def test_6_a_leader_steps_down_once_its_removal_is_committed():
     leader = lone(1, (1, 2, 3), step_down_on_removal=True).win().acknowledge(2, 3)
-    leader.node.propose_conf_change(ConfChange(ConfChangeType.REMOVE_NODE, MemberID(1)))
+    leader.propose_change(ConfChange(ConfChangeType.REMOVE_NODE, MemberID(1)))
     leader.settle()
     assert leader.state is LEADER
     leader.acknowledge(2, 3)

@@ -10,8 +10,8 @@ from raftlab.driver import BASE, ids, log_of, lone
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.raft.plausible import MAX_TERM_STEP, flaw
 from kvorum.member.raft.types import (
-    LOCAL_APPEND_THREAD,
     LOCAL_MSGS,
+    MAX_MEMBER_ID,
     ConfState,
     Entry,
     Message,
@@ -55,8 +55,8 @@ FORGED = {
     "a read with a term": message(MsgType.READ_INDEX, EVERYTHING - 1, entries=[Entry()]),
     "an answer from ourselves": message(MsgType.APP_RESP, from_=1, index=Index(2)),
     "an answer from nobody": message(MsgType.HEARTBEAT_RESP, from_=0),
-    "the disk's answer": message(MsgType.STORAGE_APPEND_RESP, from_=LOCAL_APPEND_THREAD),
-    "a vote from our disk": message(MsgType.VOTE_RESP, from_=LOCAL_APPEND_THREAD),
+    "the disk's answer": message(MsgType.STORAGE_APPEND_RESP, from_=MAX_MEMBER_ID + 2),
+    "a vote from our disk": message(MsgType.VOTE_RESP, from_=MAX_MEMBER_ID + 2),
     "no snapshot": message(MsgType.SNAP),
     "a snapshot of a term to come": message(MsgType.SNAP, snapshot=snapshot(1, 2, term=4)),
     "a snapshot without voters": message(MsgType.SNAP, snapshot=snapshot(learners=(1,))),

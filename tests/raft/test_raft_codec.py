@@ -63,7 +63,6 @@ messages = st.builds(
     index=uints,
     entries=st.lists(entries, max_size=3),
     commit=uints,
-    vote=uints,
     snapshot=st.none() | snapshots.filter(lambda one: one != Snapshot()),
     reject=st.booleans(),
     reject_hint=uints,
@@ -126,7 +125,6 @@ def pb_message(m: Message, full: bool) -> Any:
     }
     for name, value in scalars.items():
         set_field(pb, name, value, full)
-    set_field(pb, "vote", m.vote, False)
     set_field(pb, "context", m.context, False)
     pb.entries.extend(pb_entry(entry, full) for entry in m.entries)
     if m.snapshot is not None:
@@ -342,13 +340,12 @@ def test_what_is_wrong_is_said(decode, data, complaint):
         decode(data)
 
 
-def test_responses_stay_with_the_member():
-    answer = Message(MsgType.APP_RESP, index=5)
-    m = Message(MsgType.STORAGE_APPEND, responses=[answer])
-    assert codec.encode_message(m) == codec.encode_message(Message(MsgType.STORAGE_APPEND))
+def test_the_fields_for_the_storage_of_etcd_are_ignored():
+    m = Message(MsgType.APP_RESP, index=5)
     sent = pb_message(m, full=False)
-    sent.responses.append(pb_message(answer, full=False))
-    assert not codec.decode_message(sent.SerializeToString()).responses
+    sent.responses.append(pb_message(m, full=False))
+    sent.vote = 7
+    assert codec.decode_message(sent.SerializeToString()) == m
 
 
 # --- the wire format

@@ -27,7 +27,6 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from kvorum.member.raft.unstable import Unstable
 
 
 def snapshot_at(index: int, term: int = 1) -> Snapshot:
@@ -55,8 +54,6 @@ class TestMemoryStorage:
         assert storage.initial_state() == (HardState(), ConfState())
         assert (storage.first_index(), storage.last_index(), storage.term(Index(0))) == (1, 0, 0)
         assert storage.snapshot().is_empty()
-        with pytest.raises(LogUnavailable):
-            storage.entries(Index(1), Index(1), NO_LIMIT)
 
     def test_terms_are_known_from_the_last_compacted_entry_on(self):
         storage = stored(4, 5, base=3)
@@ -129,36 +126,25 @@ class TestMemoryStorage:
                 storage.apply_snapshot(snapshot_at(index, 4))
 
 
-# --- Unstable
+# --- the unstable entries
 
 
 class TestUnstable:
-    def tail(self, *terms: int, snapshot: int = 0) -> Unstable:
-        unstable = Unstable(Index(5), NullLogger())
+    def tail(self, *terms: int, snapshot: int = 0) -> RaftLog:
+        """Return a log whose unstable entries start at index 5, and are being written."""
+        log = raft_log(1, 1, 1) if snapshot else raft_log(1, 1, 1, 1)
         if snapshot:
-            unstable.restore(snapshot_at(snapshot))
-        if terms:
-            unstable.truncate_and_append(log_of(*terms, after=4))
-        return unstable
+            log.restore(snapshot_at(snapshot))
+            log.storage.apply_snapshot(snapshot_at(snapshot))
+        log.append(log_of(*terms, after=4))
+        log.storage.append(log.take_unwritten())
+        return log
 
     def test_entries_are_handed_out_once(self):
-        unstable = self.tail(1, 1)
-        assert len(unstable.next_entries()) == 2
-        unstable.accept_in_progress()
-        assert not unstable.has_next_entries()
-        assert unstable.next_entries() == []
-        unstable.truncate_and_append(log_of(1, after=6))
-        assert [e.index for e in unstable.next_entries()] == [7]
-
-    def test_a_snapshot_is_handed_out_once(self):
-        unstable = self.tail(snapshot=4)
-        assert unstable.next_snapshot() is not None
-        unstable.accept_in_progress()
-        assert unstable.next_snapshot() is None
-        unstable.snapshot_stable_to(Index(3))
-        assert unstable.snapshot is not None
-        unstable.snapshot_stable_to(Index(4))
-        assert unstable.snapshot is None
+        log = self.tail(1, 1)
+        assert log.take_unwritten() == []
+        log.append(log_of(1, after=6))
+        assert [e.index for e in log.take_unwritten()] == [7]
 
     @pytest.mark.parametrize(
         ("index", "term", "offset", "left"),
@@ -173,18 +159,12 @@ class TestUnstable:
         ],
     )
     def test_stable_to(self, index, term, offset, left):
-        unstable = self.tail(1, 1, 2, snapshot=4)
-        unstable.accept_in_progress()
-        unstable.truncate_and_append(log_of(3, after=7))
-        unstable.stable_to(EntryID(Term(term), Index(index)))
-        assert unstable.offset == offset
-        assert terms_of(unstable.entries) == [*left, 3]
-        assert [e.term for e in unstable.next_entries()] == [3]
-
-    def test_stable_to_what_was_never_handed_out(self):
-        unstable = self.tail(1, 1)
-        unstable.stable_to(EntryID(Term(1), Index(6)))
-        assert (unstable.offset, unstable.in_progress_end) == (7, 7)
+        log = self.tail(1, 1, 2, snapshot=4)
+        log.append(log_of(3, after=7))
+        log.stable_to(EntryID(Term(term), Index(index)))
+        assert log.offset == offset
+        assert terms_of(log.unstable) == [*left, 3]
+        assert [e.term for e in log.take_unwritten()] == [3]
 
     @pytest.mark.parametrize(
         ("after", "terms", "offset", "result", "fresh"),
@@ -196,33 +176,26 @@ class TestUnstable:
         ],
     )
     def test_truncate_and_append(self, after, terms, offset, result, fresh):
-        unstable = self.tail(1, 1, 1)
-        unstable.accept_in_progress()
-        unstable.truncate_and_append(log_of(*terms, after=after))
-        assert unstable.offset == offset
-        assert terms_of(unstable.entries) == result
-        assert [e.index for e in unstable.next_entries()] == fresh
+        log = self.tail(1, 1, 1)
+        log.append(log_of(*terms, after=after))
+        assert log.offset == offset
+        assert terms_of(log.unstable) == result
+        assert [e.index for e in log.take_unwritten()] == fresh
 
     def test_what_was_handed_out_does_not_change(self):
-        unstable = self.tail(1, 1, 1)
-        handed_out = unstable.next_entries()
-        unstable.accept_in_progress()
-        unstable.truncate_and_append(log_of(2, after=5))
-        unstable.stable_to(EntryID(Term(2), Index(6)))
+        log = raft_log(1, 1, 1, 1, unstable=(1, 1, 1))
+        handed_out = log.take_unwritten()
+        log.append(log_of(2, after=5))
         assert terms_of(handed_out) == [1, 1, 1]
-
-    @pytest.mark.parametrize(("lo", "hi"), [(4, 6), (5, 8), (7, 6)])
-    def test_a_slice_outside_is_refused(self, lo, hi):
-        with pytest.raises(InvariantViolation, match="out of bound"):
-            self.tail(1, 1).slice(Index(lo), Index(hi), NO_LIMIT)
 
 
 # --- RaftLog
 
 
-def raft_log(*stable: int, unstable: tuple[int, ...] = (), base: int = 0, **limits: int) -> RaftLog:
-    log = RaftLog(stored(*stable, base=base), NullLogger(), **limits)
-    log.append(log_of(*unstable, after=base + len(stable)))
+def raft_log(*stable: int, unstable: tuple[int, ...] = (), base: int = 0) -> RaftLog:
+    log = RaftLog(stored(*stable, base=base), NullLogger())
+    if unstable:
+        log.append(log_of(*unstable, after=base + len(stable)))
     return log
 
 
@@ -320,16 +293,18 @@ class TestRaftLog:
         log.restore(snapshot_at(9, 4))
         assert (log.committed, log.first_index(), log.last_index()) == (9, 10, 9)
         assert log.term(Index(9)) == 4
-        assert not log.has_next_committed(allow_unstable=True)
-        assert log.snapshot().metadata.index == 9
+        assert log.take_committed(NO_LIMIT) == []
+        with pytest.raises(LogCompacted):
+            log.entries_from(Index(1), NO_LIMIT)
 
     def test_what_may_be_applied(self):
         log = raft_log(1, 1, unstable=(1, 1))
         log.commit_to(Index(3))
-        assert [e.index for e in log.next_committed(allow_unstable=False)] == [1, 2]
-        assert [e.index for e in log.next_committed(allow_unstable=True)] == [1, 2, 3]
-        log.accept_applying(log.next_committed(True), True)
-        assert log.next_committed(True) == []
+        assert [e.index for e in log.take_committed(NO_LIMIT)] == [1, 2]
+        assert log.take_committed(NO_LIMIT) == []
+        log.storage.append(log.take_unwritten())
+        log.stable_to(log.last_id())
+        assert [e.index for e in log.take_committed(NO_LIMIT)] == [3]
         log.applied_to(Index(3))
         assert (log.applied, log.applying) == (3, 3)
 
@@ -340,45 +315,6 @@ class TestRaftLog:
         log.applied_to(Index(2))
         with pytest.raises(InvariantViolation, match=r"applied\(\d\) is out of range"):
             log.applied_to(Index(index))
-
-    def test_only_committed_entries_are_handed_out(self):
-        log = raft_log(1, 1)
-        with pytest.raises(InvariantViolation, match=r"applying\(2\) is out of range"):
-            log.accept_applying(log_of(1, 1, after=0), True)
-
-    def test_unapplied_bytes_are_bounded(self):
-        entries = log_of(1, 1, 1, 1, after=0)
-        size = entries_size(entries[:1])
-        log = raft_log(1, 1, 1, 1, max_applying_size=2 * size)
-        log.commit_to(Index(4))
-        first = log.next_committed(False)
-        assert [e.index for e in first] == [1, 2]
-        log.accept_applying(first, False)
-        assert log.applying_paused
-        assert log.next_committed(False) == []
-        log.release_applying(Index(2))
-        log.applied_to(Index(2))
-        second = log.next_committed(False)
-        assert [e.index for e in second] == [3, 4]
-        log.accept_applying(second, False)
-        assert log.applying_paused
-
-    def test_a_batch_that_was_cut_pauses_too(self):
-        entries = log_of(1, 1, 1, after=0)
-        log = raft_log(1, 1, 1, max_applying_size=entries_size(entries[:2]) + 1)
-        log.commit_to(Index(3))
-        log.accept_applying(log.next_committed(False), False)
-        assert log.applying_paused
-        log.applying_paused = False
-        assert [e.index for e in log.next_committed(False)] == [3]
-
-    def test_a_full_budget_must_have_paused(self):
-        log = raft_log(1, 1, max_applying_size=1)
-        log.commit_to(Index(2))
-        log.accept_applying(log.next_committed(False), False)
-        log.applying_paused = False
-        with pytest.raises(InvariantViolation, match="not positive"):
-            log.next_committed(False)
 
     @given(st.integers(0, 6), st.integers(0, 6), st.integers(0, 80), st.data())
     def test_slices_over_storage_and_tail(self, stable, unstable, limit, data):
@@ -405,7 +341,7 @@ class TestRaftLog:
         log = raft_log(1, 1, base=3)
         with pytest.raises(LogCompacted):
             log.slice(Index(3), Index(5), NO_LIMIT)
-        with pytest.raises(InvariantViolation, match="invalid slice 5 > 4"):
+        with pytest.raises(InvariantViolation, match="out of bound"):
             log.slice(Index(5), Index(4), NO_LIMIT)
         with pytest.raises(InvariantViolation, match="out of bound"):
             log.slice(Index(4), Index(7), NO_LIMIT)
@@ -414,6 +350,6 @@ class TestRaftLog:
 
 def test_a_reader_cannot_change_the_log():
     log = raft_log(1, unstable=(1,))
-    for read in (log.unstable.next_entries, lambda: log.entries_from(Index(1), NO_LIMIT)):
+    for read in (log.take_unwritten, lambda: log.entries_from(Index(1), NO_LIMIT)):
         read().clear()
     assert log.last_index() == 2

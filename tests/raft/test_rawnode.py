@@ -1,11 +1,11 @@
-"""The seam to the server: configuration, Ready, advance, storage messages, restart."""
+"""The interface to the server: settings, writes, messages from peers, restarts."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
 import pytest
-from raftlab.driver import BASE, Driver, ids, log_of, lone, network, storage_with
+from raftlab.driver import BASE, Driver, ids, lone, network, storage_with
 
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.raft import membership
@@ -13,16 +13,13 @@ from kvorum.member.raft.config import Config
 from kvorum.member.raft.errors import (
     ConfChangeError,
     InvariantViolation,
-    RaftError,
-    StepLocalMessage,
     StepPeerNotFound,
 )
-from kvorum.member.raft.rawnode import BootstrapPeer
 from kvorum.member.raft.read_only import ReadOnlyOption
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import (
-    LOCAL_APPLY_THREAD,
     LOCAL_MSGS,
+    MAX_MEMBER_ID,
     RESPONSE_MSGS,
     ConfChange,
     ConfChangeSingle,
@@ -33,7 +30,6 @@ from kvorum.member.raft.types import (
     HardState,
     Message,
     MsgType,
-    StateType,
 )
 
 LAST = {"log_term": Term(1), "index": BASE}
@@ -46,7 +42,7 @@ LAST = {"log_term": Term(1), "index": BASE}
     ("wrong", "complaint"),
     [
         ({"id": 0}, "cannot use none as id"),
-        ({"id": LOCAL_APPLY_THREAD}, "cannot use local target as id"),
+        ({"id": MAX_MEMBER_ID + 1}, "cannot use local target as id"),
         ({"heartbeat_tick": 0}, "heartbeat tick must be greater than 0"),
         ({"election_tick": 1}, "election tick must be greater than heartbeat tick"),
         ({"max_inflight_msgs": 0}, "max inflight messages must be greater than 0"),
@@ -60,63 +56,41 @@ def test_settings_that_cannot_work_are_refused(wrong, complaint):
         replace(good, **wrong)
 
 
-# --- Ready, with advance
+# --- what must be written
 
 
-def test_what_changes_makes_a_ready():
+def test_a_new_term_must_be_synced():
     member = lone()
     member.receive(MsgType.HEARTBEAT, 2, 1)
-    rd = member.node.ready()
-    assert rd.soft_state == (2, StateType.FOLLOWER)
-    assert rd.hard_state == HardState(Term(1), MemberID(0), BASE)
-    assert rd.must_sync
-    member.node.advance()
-    assert not member.node.has_ready()
+    write = member.node.take_unstable()
+    assert (write.hard_state, write.must_sync) == (HardState(Term(1), MemberID(0), BASE), True)
+    assert member.node.take_unstable() is None
+    assert [m.type for m in member.node.take_messages()] == [MsgType.HEARTBEAT_RESP]
+    assert not member.node.has_output()
 
 
 def test_a_commit_index_alone_needs_no_sync():
     leader = lone(1, (1, 2)).win()
-    leader.settle()
     leader.receive(MsgType.APP_RESP, 2, 1, index=leader.last)
-    rd = leader.node.ready()
-    assert (rd.hard_state.commit, rd.must_sync) == (2, False)
-
-
-def test_messages_that_promise_something_come_with_what_they_promise():
-    follower = lone(2)
-    follower.receive(MsgType.APP, 1, 1, entries=log_of(1), **LAST)
-    rd = follower.node.ready()
-    assert [e.index for e in rd.entries] == [2]
-    assert [m.type for m in rd.messages] == [MsgType.APP_RESP]
-
-
-def test_the_next_ready_waits_for_advance():
-    leader = lone(1, (1,))
-    leader.node.campaign()
-    leader.node.ready()
-    with pytest.raises(InvariantViolation, match="two accepted Ready"):
-        leader.node.ready()
-
-
-def test_a_sole_voter_commits_with_advance():
-    member = lone(1, (1,)).win()
-    member.propose(b"a", b"b").settle()
-    assert (member.committed, member.data()) == (4, [b"a", b"b"])
-    # Committed when written, told with the Ready after.
-    written = next(rd for rd in member.readies if rd.entries and rd.entries[-1].data == b"b")
-    assert [e.data for e in written.committed_entries] == []
+    write = leader.node.take_unstable()
+    assert (write.hard_state.commit, write.must_sync) == (2, False)
 
 
 # --- which messages may come from outside
 
 
 @pytest.mark.parametrize("kind", sorted(LOCAL_MSGS))
-def test_nobody_else_may_send_local_messages(kind):
-    with pytest.raises(StepLocalMessage, match="cannot step raft local message"):
-        lone().receive(kind, 2, 1)
+def test_the_local_messages_of_etcd_have_no_effect(kind):
+    leader = lone().win().acknowledge(2, 3).propose(b"a")
+    leader.node.take_messages()
+    leader.node.take_unstable()
+    before = str(leader.raft.log), str(leader.node.progress()[2])
+    leader.receive(kind, 2, 1, index=leader.last, log_term=Term(1))
+    assert (str(leader.raft.log), str(leader.node.progress()[2])) == before
+    assert not leader.node.has_output()
 
 
-@pytest.mark.parametrize("kind", sorted(RESPONSE_MSGS - LOCAL_MSGS))
+@pytest.mark.parametrize("kind", sorted(RESPONSE_MSGS))
 def test_strangers_may_not_answer(kind):
     with pytest.raises(StepPeerNotFound, match="peer not found"):
         lone().receive(kind, 9, 1)
@@ -136,35 +110,6 @@ def test_messages_keep_the_rules_of_terms():
 
 
 # --- starting
-
-
-def test_bootstrap_of_a_new_cluster():
-    members = {}
-    for number in (1, 2, 3):
-        member = members[number] = Driver(number, MemoryStorage(), applied=0)
-        member.node.bootstrap([BootstrapPeer(MemberID(n), b"m%d" % n) for n in (1, 2, 3)])
-        assert member.node.has_ready()
-    first = members[1].node.ready()
-    assert first.hard_state == HardState(Term(1), MemberID(0), Index(3))
-    assert [e.index for e in first.entries] == [1, 2, 3]
-    assert first.entries == first.committed_entries
-    members[1]._persist(first.hard_state, first.entries, None)
-    members[1]._apply(first.committed_entries)
-    members[1].node.advance()
-    net = network(3)
-    net.members = {member.id: member for member in members.values()}
-    net.elect(1)
-    net[2].propose(b"data")
-    net.run()
-    assert [net[n].data() for n in (1, 2, 3)] == [[b"data"]] * 3
-
-
-def test_bootstrap_wants_peers_and_an_empty_log():
-    node = Driver(1, MemoryStorage(), applied=0).node
-    with pytest.raises(ValueError, match="at least one peer"):
-        node.bootstrap([])
-    with pytest.raises(RaftError, match="nonempty Storage"):
-        lone().node.bootstrap([BootstrapPeer(MemberID(1))])
 
 
 def test_a_member_restarts_where_it_was():
@@ -192,16 +137,13 @@ def test_a_restored_configuration_is_compared_with_the_stored_one():
         Driver(1, storage)
 
 
-# --- status
-
-
 # --- membership through the node
 
 
 def test_a_change_that_does_not_fit_is_replaced_and_says_so_to_its_proposer():
     leader = lone(1, (1, 2)).win().acknowledge(2)
     marker = object()
-    leader.node.propose_conf_change(None, marker)
+    leader.propose_change(None, marker)
     leader.settle().acknowledge(2)
     refused = leader.applied[-1]
     assert (refused.type, refused.data) == (0, b"")
@@ -234,7 +176,7 @@ def test_a_new_leader_takes_no_change_beside_the_one_in_its_log():
     left.term, left.index = Term(1), Index(2)
     member = lone(1, (1, 2, 3)).receive(MsgType.APP, 2, 1, entries=[left], **LAST)
     member.settle().win()
-    member.node.propose_conf_change(ConfChange(node_id=MemberID(5)))
+    member.propose_change(ConfChange(node_id=MemberID(5)))
     member.settle().acknowledge(2, 3)
     assert member.raft.tracker.config.voters == {1, 2, 3, 4}
 
@@ -261,7 +203,7 @@ def test_a_leader_without_voters_does_nothing():
 
 def test_an_unchecked_change_is_appended_and_refused_when_it_is_applied():
     leader = lone(1, (1, 2), disable_conf_change_validation=True).win().acknowledge(2)
-    leader.node.propose_conf_change(None)
+    leader.propose_change(None)
     with pytest.raises(ConfChangeError, match="can't leave a non-joint config"):
         leader.settle().acknowledge(2)
 
@@ -272,7 +214,7 @@ def test_a_joint_configuration_is_not_left_while_leadership_is_handed_over():
         ConfChangeSingle(kind, MemberID(member))
         for kind, member in ((ConfChangeType.ADD_NODE, 4), (ConfChangeType.REMOVE_NODE, 3))
     )
-    leader.node.propose_conf_change(ConfChangeV2(changes=changes))
+    leader.propose_change(ConfChangeV2(changes=changes))
     leader.settle()
     leader.raft.lead_transferee = MemberID(2)
     leader.acknowledge(2, 3, index=leader.last)

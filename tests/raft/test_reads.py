@@ -95,9 +95,7 @@ def test_a_sole_voter_waits_for_the_first_commit_of_its_term_too():
     # All entries were committed and served before the crash; the commit index on disk is older.
     member = lone(1, (1,), 1, 1, 1, term=1, commit=2)
     member.node.campaign()
-    rd = member.node.ready()
-    member._persist(rd.hard_state, rd.entries, rd.snapshot)
-    member.node.advance()
+    member.write(member.node.take_unstable())
     assert (member.state, member.committed) == (StateType.LEADER, 2)
     member.node.read_index(b"r")
     assert member.raft.read_states == []

@@ -174,6 +174,7 @@ class Bench:
         applied: int = 0,
         max_applied: int = NO_LIMIT,
         pre_vote: bool = False,
+        apply_seconds: float = inf,
     ) -> None:
         self.loop, self.log, self.disk = Loop(), Log(), Disk()
         self.events: list[str] = []
@@ -203,8 +204,7 @@ class Bench:
                 id=ME,
                 storage=self.storage,
                 applied=Index(applied),
-                async_storage_writes=True,
-                max_committed_size_per_ready=max_applied,
+                max_apply_size=max_applied,
                 pre_vote=pre_vote,
             )
         )
@@ -224,7 +224,7 @@ class Bench:
             observer=self,
             transport=Alone(),
             loop=self.loop,  # type: ignore[arg-type]
-            apply_seconds=inf,
+            apply_seconds=apply_seconds,
         )
 
     # What the driver reports

@@ -62,14 +62,16 @@ class Bench:
     def run(self) -> list[Message]:
         """Carry out all that is asked for; what goes to others."""
         sent = []
-        while self.node.has_ready():
-            ready = self.node.ready()
-            self.storage.append(ready.entries)
-            sent += ready.messages
-            for entry in ready.committed_entries:
+        node = self.node
+        while node.has_output():
+            sent += node.take_messages()
+            if (write := node.take_unstable()) is not None:
+                self.storage.append(write.entries)
+                sent += node.persisted(write)
+            for entry in node.take_committed():
                 if entry.type is not EntryType.NORMAL:
-                    self.node.apply_conf_change(ConfChange())
-            self.node.advance()
+                    node.apply_conf_change(ConfChange())
+                node.applied(entry.index)
         return sent
 
     def lead(self) -> Bench:
@@ -121,7 +123,7 @@ def test_what_others_propose_goes_with_what_is_proposed_here() -> None:
     bench.intake.step_messages()
     before = len(bench.logged())
     bench.intake.propose(writing=True)
-    assert not bench.node.has_ready()  # a write is under way: they wait for its end
+    assert not bench.node.has_output()  # a write is under way: they wait for its end
     bench.intake.propose(writing=False)
     bench.run()
     assert [entry.data for entry in bench.logged()[before:]][1:] == [b"x", b"y", b"z"]

@@ -56,9 +56,9 @@ def follower() -> Bench:
 def test_one_forged_message_changes_nothing() -> None:
     bench = follower()
     raft = bench.node.raft
-    before = (raft.hard_state(), raft.soft_state(), raft.log.applied)
+    before = (raft.hard_state(), raft.lead, raft.state, raft.log.applied)
     hear(bench, heartbeat(commit=99), heartbeat(term=(1 << 64) - 1), heartbeat(term=0))
-    assert (raft.hard_state(), raft.soft_state(), raft.log.applied) == before
+    assert (raft.hard_state(), raft.lead, raft.state, raft.log.applied) == before
     assert refused(bench) == 3
 
 

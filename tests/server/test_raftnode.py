@@ -219,6 +219,22 @@ def test_a_snapshot_of_what_is_applied_already_replaces_nothing() -> None:
     assert (bench.failures, bench.applier.passed_over, bench.applier.index) == ([], [6], 7)
 
 
+def test_entries_that_wait_are_dropped_when_a_snapshot_arrives() -> None:
+    """A membership change among them would be applied on top of the snapshot's configuration."""
+    bench = Bench(before=3, applied=1)
+    voters = bench.applier.conf_state = ConfState((ME, MemberID(6)))
+    bench.raft.crowded = True
+    bench.raft.start()
+    snapshot = Snapshot(metadata=SnapshotMetadata(voters, Index(5), Term(2)))
+    bench.raft.receive(Message(MsgType.SNAP, ME, MemberID(6), Term(2), snapshot=snapshot))
+    bench.raft.crowded = False
+    bench.loop.settle()
+    assert (bench.applier.index, acknowledged(bench)) == (1, [])
+    bench.run()
+    assert bench.events[-2:] == ["saving snapshot 5", "installing snapshot 5"]
+    assert (bench.applier.index, acknowledged(bench), bench.failures) == (1, [5], [])
+
+
 def test_who_sends_answers_comes_right_behind_a_turn(bench: Bench) -> None:
     """So that they leave before the loop looks for input again."""
     order: list[str] = []
@@ -291,9 +307,16 @@ def test_a_batch_that_takes_long_is_interrupted(bench: Bench) -> None:
     assert bench.events == ["apply a", "apply b", "apply c", "apply d"]
 
 
-def test_what_was_held_back_is_not_applied_in_one_go() -> None:
+def one_entry_per_turn(monkeypatch: pytest.MonkeyPatch) -> Bench:
+    """Return a leader that needs more time for each entry than a turn allows."""
+    bench = Bench(max_applied=1, apply_seconds=0.5)
+    monkeypatch.setattr(raftnode, "perf_counter", lambda: bench.applier.index)
+    return bench.lead()
+
+
+def test_what_was_held_back_is_not_applied_in_one_go(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who was held up for long would serve nobody else for long."""
-    bench = Bench(max_applied=1).lead()
+    bench = one_entry_per_turn(monkeypatch)
     for name in "abc":
         bench.put(name)
     bench.loop.turn()
@@ -314,7 +337,7 @@ def test_a_full_log_takes_more_as_soon_as_some_of_it_is_applied(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(raftnode, "MAX_UNAPPLIED", 200)
-    bench = Bench(max_applied=1).lead()
+    bench = one_entry_per_turn(monkeypatch)
     bench.raft.crowded = True
     while not bench.proposer.full:
         assert bench.put("a").answers == []

@@ -79,10 +79,20 @@ def test_reads_of_one_turn_share_one_question(bench: Bench) -> None:
     assert bench.log == ["a", "b"]
 
 
+def test_only_one_request_is_unanswered_at_a_time(bench: Bench) -> None:
+    for name in ("a", "b"):
+        bench.read(name)
+        bench.reads.send()
+    assert len(bench.asked) == 1
+
+
 def test_a_later_answer_serves_earlier_questions_too(bench: Bench) -> None:
     for name in ("a", "b", "c"):
         bench.read(name)
-        bench.reads.send()
+        if name == "a":
+            bench.reads.send()
+        else:
+            bench.reads.ask_again()
     bench.reads.confirm(bench.asked[1], Index(3))
     bench.reads.release(Index(9))
     assert bench.log == ["a", "b"]

@@ -1,4 +1,8 @@
-"""Entries, messages and Readies as the traces write them."""
+"""Formats entries, messages and calls to the storage as the traces do.
+
+In etcd, Raft exchanges messages with its storage. Kvorum makes direct calls instead, which are
+shown as the equivalent messages, from the arguments of these calls.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +12,9 @@ from kvorum.common.types import MemberID
 from kvorum.member.raft.codec import decode_entry_conf_change
 from kvorum.member.raft.errors import DecodeError
 from kvorum.member.raft.progress import Progress
-from kvorum.member.raft.ready import Ready
+from kvorum.member.raft.rawnode import Write
 from kvorum.member.raft.types import (
     EMPTY_HARD_STATE,
-    LOCAL_APPEND_THREAD,
-    LOCAL_APPLY_THREAD,
     NONE,
     ConfChangeSingle,
     ConfChangeType,
@@ -21,6 +23,7 @@ from kvorum.member.raft.types import (
     EntryType,
     HardState,
     Message,
+    MsgType,
     ReadState,
     Snapshot,
 )
@@ -30,12 +33,6 @@ LETTERS = {
     ConfChangeType.ADD_LEARNER_NODE: "l",
     ConfChangeType.REMOVE_NODE: "r",
     ConfChangeType.UPDATE_NODE: "u",
-}
-
-_TARGETS = {
-    NONE: "None",
-    LOCAL_APPEND_THREAD: "AppendThread",
-    LOCAL_APPLY_THREAD: "ApplyThread",
 }
 
 _ESCAPES = {7: "a", 8: "b", 12: "f", 10: "n", 13: "r", 9: "t", 11: "v", 34: '"', 92: "\\"}
@@ -55,7 +52,7 @@ def quoted(data: bytes) -> str:
 
 
 def target(member: MemberID) -> str:
-    return _TARGETS.get(member) or f"{member:x}"
+    return "None" if member == NONE else f"{member:x}"
 
 
 def changes(singles: Iterable[ConfChangeSingle]) -> str:
@@ -108,47 +105,65 @@ def read_states(states: Sequence[ReadState]) -> str:
     return f"[{' '.join(shown)}]"
 
 
-def message(m: Message, indent: str = "", *, responses: bool = True) -> str:
-    return indent + "".join(_message_parts(m, indent, responses))
-
-
-def _message_parts(m: Message, indent: str, responses: bool) -> Iterator[str]:
-    yield f"{target(m.from_)}->{target(m.to)} {m.type} Term:{m.term} Log:{m.log_term}/{m.index}"
+def message(m: Message) -> str:
+    text = f"{target(m.from_)}->{target(m.to)} {m.type} Term:{m.term} Log:{m.log_term}/{m.index}"
     if m.reject:
-        yield f" Rejected (Hint: {m.reject_hint})"
+        text += f" Rejected (Hint: {m.reject_hint})"
     if m.commit:
-        yield f" Commit:{m.commit}"
-    if m.vote:
-        yield f" Vote:{m.vote}"
-    if len(m.entries) == 1:
-        yield f" Entries:[{entry(m.entries[0])}]"
-    elif m.entries:
-        lines = "".join(f"\n{indent}  {entry(one)}" for one in m.entries)
-        yield f" Entries:[{lines}\n{indent}]"
-    if m.snapshot is not None and not m.snapshot.is_empty():
-        yield f"\n{indent}  Snapshot: {snapshot(m.snapshot)}"
-    if responses and m.responses:
-        lines = "".join("\n" + message(one, indent + "  ") for one in m.responses)
-        yield f" Responses:[{lines}\n{indent}]"
+        text += f" Commit:{m.commit}"
+    return text + _payload(m.entries, m.snapshot)
 
 
-def ready(rd: Ready) -> str:
-    body = "".join(_ready_parts(rd))
-    return f"Ready MustSync={str(rd.must_sync).lower()}:\n{body}" if body else "<empty Ready>"
+def _payload(some: Sequence[Entry], state: Snapshot | None = None) -> str:
+    text = ""
+    if len(some) == 1:
+        text = f" Entries:[{entry(some[0])}]"
+    elif some:
+        text = f" Entries:{_block(map(entry, some))}"
+    if state is not None and not state.is_empty():
+        text += f"\n  Snapshot: {snapshot(state)}"
+    return text
 
 
-def _ready_parts(rd: Ready) -> Iterator[str]:
-    if rd.soft_state is not None:
-        yield f"Lead:{rd.soft_state.lead} State:{rd.soft_state.state}\n"
-    if rd.hard_state != EMPTY_HARD_STATE:
-        yield f"HardState {hard_state(rd.hard_state)}\n"
-    if rd.read_states:
-        yield f"ReadStates {read_states(rd.read_states)}\n"
-    if rd.entries:
-        yield "Entries:\n" + entries(rd.entries)
-    if rd.snapshot is not None and not rd.snapshot.is_empty():
-        yield f"Snapshot {snapshot(rd.snapshot)}\n"
-    if rd.committed_entries:
-        yield "CommittedEntries:\n" + entries(rd.committed_entries)
-    if rd.messages:
-        yield "Messages:\n" + "".join(message(m) + "\n" for m in rd.messages)
+def _block(items: Iterable[str]) -> str:
+    return "[" + "".join(f"\n  {line}" for item in items for line in item.split("\n")) + "\n]"
+
+
+def with_responses(request: str, responses: Sequence[str]) -> str:
+    return f"{request} Responses:{_block(responses)}" if responses else request
+
+
+def take_unstable(member: MemberID, write: Write) -> str:
+    state = write.hard_state or EMPTY_HARD_STATE
+    text = f"{member:x}->AppendThread {MsgType.STORAGE_APPEND} Term:{state.term} Log:0/0"
+    if state.commit:
+        text += f" Commit:{state.commit}"
+    if state.vote:
+        text += f" Vote:{state.vote}"
+    return text + _payload(write.entries, write.snapshot)
+
+
+def persisted(member: MemberID, write: Write) -> str:
+    term, index = write.last or (0, 0)
+    head = f"AppendThread->{member:x} {MsgType.STORAGE_APPEND_RESP}"
+    return f"{head} Term:{write.term} Log:{term}/{index}{_payload((), write.snapshot)}"
+
+
+def take_committed(member: MemberID, batch: Sequence[Entry]) -> str:
+    return f"{member:x}->ApplyThread {MsgType.STORAGE_APPLY} Term:0 Log:0/0{_payload(batch)}"
+
+
+def applied(member: MemberID, batch: Sequence[Entry]) -> str:
+    return f"ApplyThread->{member:x} {MsgType.STORAGE_APPLY_RESP} Term:0 Log:0/0{_payload(batch)}"
+
+
+def write(one: Write | None, reads: Sequence[ReadState]) -> Iterator[str]:
+    """Yield the lines of a Ready about its write. The traces put the reads between them."""
+    if one is not None and one.hard_state is not None:
+        yield f"HardState {hard_state(one.hard_state)}\n"
+    if reads:
+        yield f"ReadStates {read_states(reads)}\n"
+    if one is not None and one.entries:
+        yield "Entries:\n" + entries(one.entries)
+    if one is not None and one.snapshot is not None:
+        yield f"Snapshot {snapshot(one.snapshot)}\n"

@@ -9,12 +9,12 @@ from typing import Any
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.raft.codec import decode_entry_conf_change
 from kvorum.member.raft.config import Config
+from kvorum.member.raft.membership import proposal
 from kvorum.member.raft.plausible import flaw
-from kvorum.member.raft.rawnode import RawNode
-from kvorum.member.raft.ready import Ready
+from kvorum.member.raft.rawnode import RawNode, Write
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import (
-    EMPTY_HARD_STATE,
+    AnyConfChange,
     ConfState,
     Entry,
     EntryType,
@@ -51,8 +51,17 @@ def storage_with(conf_state: ConfState, *terms: int, base: int = BASE) -> Memory
     return storage
 
 
+def store(storage: MemoryStorage, write: Write) -> None:
+    """Do what a server does once ``write`` is durable."""
+    if write.snapshot is not None:
+        storage.apply_snapshot(write.snapshot)
+    storage.append(write.entries)
+    if write.hard_state is not None:
+        storage.set_hard_state(write.hard_state)
+
+
 class Driver:
-    """Carries out every Ready at once, and keeps what the member wants sent."""
+    """Writes and applies immediately, and collects the messages for other members."""
 
     def __init__(
         self, number: int, storage: MemoryStorage, applied: int = BASE, **config: Any
@@ -66,51 +75,33 @@ class Driver:
         self.sent: list[Message] = []
         self.applied: list[Entry] = []
         self.reads: list[ReadState] = []
-        self.readies: list[Ready] = []
+        self.written: list[Write] = []
 
     def settle(self) -> Driver:
-        """Carry out Readies until there are no more."""
-        while self.node.has_ready():
-            self._carry_out(self.node.ready())
-        return self
-
-    def _carry_out(self, rd: Ready) -> None:
-        self.readies.append(rd)
-        self.reads += rd.read_states
-        if not self.config.async_storage_writes:
-            self._persist(rd.hard_state, rd.entries, rd.snapshot)
-            self.sent += rd.messages
-            self._apply(rd.committed_entries)
-            self.node.advance()
-            return
-        for m in rd.messages:
-            if m.type is MsgType.STORAGE_APPEND:
-                self._persist(m.hard_state, m.entries, m.snapshot)
-            elif m.type is MsgType.STORAGE_APPLY:
-                self._apply(m.entries)
+        """Do the member's work until there is none left."""
+        node = self.node
+        while True:
+            if node.has_output():
+                self.reads += node.take_reads()
+                self.sent += node.take_messages()
+                if (write := node.take_unstable()) is not None:
+                    self.write(write)
+            elif batch := node.take_committed():
+                self.apply(batch)
             else:
-                self.sent.append(m)
-                continue
-            for response in m.responses:
-                if response.to == self.id:
-                    self.node.step(response)
-                else:
-                    self.sent.append(response)
+                return self
 
-    def _persist(
-        self, state: HardState, entries: Sequence[Entry], snapshot: Snapshot | None
-    ) -> None:
-        if snapshot is not None:
-            self.storage.apply_snapshot(snapshot)
-        self.storage.append(entries)
-        if state != EMPTY_HARD_STATE:
-            self.storage.set_hard_state(state)
+    def write(self, write: Write) -> None:
+        self.written.append(write)
+        store(self.storage, write)
+        self.sent += self.node.persisted(write)
 
-    def _apply(self, entries: Iterable[Entry]) -> None:
+    def apply(self, entries: list[Entry]) -> None:
         for entry in entries:
             self.applied.append(entry)
             if entry.type is not EntryType.NORMAL:
                 self.node.apply_conf_change(decode_entry_conf_change(entry))
+        self.node.applied(entries[-1].index)
 
     # --- what tests say and ask
 
@@ -128,6 +119,9 @@ class Driver:
     def propose(self, *data: bytes) -> Driver:
         self.node.propose([Entry(data=one) for one in data])
         return self
+
+    def propose_change(self, change: AnyConfChange | None, local: object = None) -> None:
+        self.node.propose([proposal(change, local)])
 
     def tick(self, times: int = 1) -> Driver:
         for _ in range(times):

@@ -14,6 +14,7 @@ from raftlab.output import Output
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.raft.config import Config
 from kvorum.member.raft.errors import RaftError
+from kvorum.member.raft.membership import proposal
 from kvorum.member.raft.read_only import ReadOnlyOption
 from kvorum.member.raft.types import (
     NO_LIMIT,
@@ -39,7 +40,6 @@ TRANSITIONS = {
 }
 
 SWITCHES = {
-    "async-storage-writes": "async_storage_writes",
     "prevote": "pre_vote",
     "checkquorum": "check_quorum",
     "disable-conf-change-validation": "disable_conf_change_validation",
@@ -48,7 +48,7 @@ SWITCHES = {
 
 NUMBERS = {
     "inflight": "max_inflight_msgs",
-    "max-committed-size-per-ready": "max_committed_size_per_ready",
+    "max-committed-size-per-ready": "max_apply_size",
 }
 
 
@@ -149,7 +149,8 @@ class Interaction:
             rng=Random(number),
             **_settings(options),
         )
-        self.cluster.members.append(Member(config, storage))
+        threaded = options.get("async-storage-writes") == ["true"]
+        self.cluster.members.append(Member(config, storage, threaded=threaded))
 
     def _log_level(self, case: Case) -> None:
         self.output.set_level(case.arguments[0].key)
@@ -179,7 +180,7 @@ class Interaction:
             if len(singles) > 1 or transition is not ConfChangeTransition.AUTO:
                 raise ValueError("v1 conf change can only have one operation and no transition")
             change = ConfChange(singles[0].type, singles[0].node_id)
-        self._first(case).node.propose_conf_change(change)
+        self._first(case).node.propose([proposal(change)])
 
     def _report_unreachable(self, case: Case) -> None:
         numbers = case.numbers()
@@ -259,7 +260,7 @@ class Interaction:
             term=member.node.raft.term,
             snapshot=member.storage.snapshot(),
         )
-        self.cluster.network.append(m)
+        self.cluster.send([m])
         self.output.write(describe.message(m))
 
     # --- looking
@@ -291,7 +292,7 @@ class Interaction:
 
 def _settings(options: dict[str, list[str]]) -> dict[str, Any]:
     """The ``Config`` arguments that the options of ``add-nodes`` ask for."""
-    settings: dict[str, Any] = {"max_inflight_msgs": MAX_INT32}
+    settings: dict[str, Any] = {"max_inflight_msgs": MAX_INT32, "max_apply_size": NO_LIMIT}
     for key, [value, *_] in options.items():
         if key in SWITCHES:
             settings[SWITCHES[key]] = value == "true"

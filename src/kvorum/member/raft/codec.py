@@ -328,10 +328,7 @@ _message_heads: Final = _MessageHeads()
 
 
 def encode_message(m: Message) -> bytes:
-    """Encode ``m`` as ``raftpb.Message``, to be sent to a peer.
-
-    This omits ``responses``, which only messages to this member's own storage contain.
-    """
+    """Encode ``m`` as ``raftpb.Message``, to be sent to a peer."""
     out = [
         _message_heads[m.type, m.to, m.from_, m.term, m.log_term],
         varint(m.index),
@@ -345,8 +342,6 @@ def encode_message(m: Message) -> bytes:
     out.append(b"\x50%c\x58%b" % (m.reject, varint(m.reject_hint)))
     if m.context:
         out.append(bytes_field(12, m.context))
-    if m.vote:
-        out.append(uint_field(13, m.vote))
     return b"".join(out)
 
 
@@ -357,7 +352,6 @@ _INT_FIELDS: Final = {
     0x30: "index",
     0x40: "commit",
     0x58: "reject_hint",
-    0x68: "vote",
 }
 _ID_FIELDS: Final = {0x10: "to", 0x18: "from_"}
 _TYPE_TAG: Final = 0x08

@@ -8,8 +8,8 @@ from random import Random, SystemRandom
 from kvorum.common.types import Index, MemberID
 from kvorum.member.raft.logger import LineLogger, NullLogger
 from kvorum.member.raft.read_only import ReadOnlyOption
-from kvorum.member.raft.storage import Storage
-from kvorum.member.raft.types import LOCAL_APPLY_THREAD, NO_INDEX, NONE
+from kvorum.member.raft.storage import MemoryStorage
+from kvorum.member.raft.types import MAX_MEMBER_ID, NO_INDEX, NONE
 
 _MIB = 1 << 20
 
@@ -21,20 +21,16 @@ class Config:
     Raises ValueError if the settings are invalid.
 
     id, storage
-        This member's ID, which cannot be 0 or a local target, and its log on disk.
+        This member's ID and its log on disk.
     applied
         After a restart, the index of the last entry that the state machine has applied.
     election_tick, heartbeat_tick
         The election timeout and the interval between heartbeats. A follower campaigns if it does
         not hear from a leader for a random time between one and two election timeouts.
-    async_storage_writes
-        Hand out storage work as messages with responses, instead of using ``advance``. The
-        package's docstring explains both modes.
     max_size_per_msg
         The maximum size of the entries in one append. If it is 0, each append contains one entry.
-    max_committed_size_per_ready
-        The maximum size of entries that are handed out but not yet applied. By default, the same as
-        ``max_size_per_msg``.
+    max_apply_size
+        The maximum size of the entries that ``take_committed`` returns at once.
     max_inflight_msgs, max_inflight_bytes
         The maximum number of appends, and of payload bytes, in flight to one member. If the latter
         is 0, the bytes are not limited.
@@ -57,13 +53,12 @@ class Config:
     """
 
     id: MemberID
-    storage: Storage
+    storage: MemoryStorage
     applied: Index = NO_INDEX
     election_tick: int = 10
     heartbeat_tick: int = 1
-    async_storage_writes: bool = False
     max_size_per_msg: int = _MIB
-    max_committed_size_per_ready: int = 0
+    max_apply_size: int = _MIB
     max_inflight_msgs: int = 512
     max_inflight_bytes: int = 0
     check_quorum: bool = False
@@ -75,23 +70,12 @@ class Config:
     rng: Random = field(default_factory=SystemRandom)
 
     def __post_init__(self) -> None:
-        for wrong, complaint in self._complaints():
-            if wrong:
-                raise ValueError(complaint)
-        self.max_committed_size_per_ready = (
-            self.max_committed_size_per_ready or self.max_size_per_msg
-        )
-
-    def _complaints(self) -> list[tuple[bool, str]]:
-        """Return each rule as a pair: whether the settings violate it, and the error message.
-
-        The messages are etcd's.
-        """
         lease = self.read_only_option is ReadOnlyOption.LEASE_BASED
         bytes_bound = self.max_inflight_bytes
-        return [
+        # Whether each rule is violated, and etcd's message for it.
+        rules = [
             (self.id == NONE, "cannot use none as id"),
-            (self.id >= LOCAL_APPLY_THREAD, "cannot use local target as id"),
+            (self.id > MAX_MEMBER_ID, "cannot use local target as id"),
             (self.heartbeat_tick <= 0, "heartbeat tick must be greater than 0"),
             (
                 self.election_tick <= self.heartbeat_tick,
@@ -107,3 +91,6 @@ class Config:
                 "CheckQuorum must be enabled when ReadOnlyOption is ReadOnlyLeaseBased",
             ),
         ]
+        for violated, complaint in rules:
+            if violated:
+                raise ValueError(complaint)

@@ -24,7 +24,6 @@ from kvorum.member.raft.types import (
     Message,
     MsgType,
     ReadState,
-    SoftState,
     StateType,
 )
 
@@ -55,9 +54,7 @@ class Raft:
         self.config: Final = config
         self.id: Final = config.id
         self.logger: Final = config.logger
-        self.log: Final = RaftLog(
-            config.storage, config.logger, config.max_committed_size_per_ready
-        )
+        self.log: Final = RaftLog(config.storage, config.logger)
         self.tracker = ProgressTracker(config.max_inflight_msgs, config.max_inflight_bytes)
         self.state = StateType.FOLLOWER
         self.term = Term(0)
@@ -68,10 +65,9 @@ class Raft:
         # On a leader, the member that is taking over the leadership. Meanwhile, proposals are
         # dropped.
         self.lead_transferee = NONE
-        self.is_learner = False
         # Whether this member's last campaign was requested by the previous leader.
         self.was_asked_to_lead = False
-        # Messages for the next Ready that can be sent immediately, without waiting for the disk.
+        # Messages that can be sent immediately, without waiting for the disk.
         self.msgs: list[Message] = []
         # Messages that wait until everything that is currently unstable is durable. A leader sends
         # itself an acknowledgement this way, so that its own disk counts toward the quorum like any
@@ -92,16 +88,13 @@ class Raft:
         # ``_reset`` draws a new value before the first tick.
         self.randomized_election_timeout = config.election_tick
 
-    def soft_state(self) -> SoftState:
-        return SoftState(self.lead, self.state)
-
     def hard_state(self) -> HardState:
         return HardState(self.term, self.vote, self.log.committed)
 
     # --- sending
 
     def send(self, m: Message) -> None:
-        """Queue ``m`` for the next Ready, and set its sender and term."""
+        """Queue ``m``, and set its sender and term."""
         kind = m.type
         if not m.from_:
             m.from_ = self.id
@@ -135,7 +128,6 @@ class Raft:
             entry.term = term
             entry.index = index
         self.log.append(entries)
-        assert self.log.last_index() == index, (self.log.last_index(), index)
         # The leader's own acknowledgement, delivered once the entries are durable on this member.
         self.send(Message(MsgType.APP_RESP, to=self.id, index=index))
 
@@ -221,7 +213,7 @@ class Raft:
         to be stored."""
         # A removed member has no progress.
         own = self.tracker.progress.get(self.id)
-        return own is not None and not own.is_learner and self.log.unstable.snapshot is None
+        return own is not None and not own.is_learner and self.log.unstable_snapshot is None
 
     def committed_in_term(self) -> bool:
         """Whether an entry of the current term is committed.

@@ -72,7 +72,7 @@ def _has_unapplied_conf_change(r: Raft) -> bool:
     if log.applied >= log.committed:
         return False
     # Read the entries in pages, because after a restart there may be more than fit into memory.
-    page_size = r.config.max_committed_size_per_ready
+    page_size = r.config.max_apply_size
     unapplied = log.scan(Index(log.applied + 1), Index(log.committed + 1), page_size)
     return any(entry.type is not EntryType.NORMAL for entry in unapplied)
 

@@ -23,12 +23,6 @@ class ProposalDropped(RaftError):
     message = "raft proposal dropped"
 
 
-class StepLocalMessage(RaftError):
-    """Raised when a peer sends a message of a type that members send only to themselves."""
-
-    message = "raft: cannot step raft local message"
-
-
 class StepPeerNotFound(RaftError):
     """Raised when a response comes from a member that is not in the configuration."""
 
@@ -51,12 +45,6 @@ class SnapshotOutOfDate(RaftError):
     """Raised when a snapshot is not newer than the one already stored."""
 
     message = "requested index is older than the existing snapshot"
-
-
-class SnapshotTemporarilyUnavailable(RaftError):
-    """Raised while the storage is still preparing a snapshot. Raft retries later."""
-
-    message = "snapshot is temporarily unavailable"
 
 
 class ConfChangeError(RaftError):

@@ -1,5 +1,16 @@
 """The raft log as the state machine sees it: the stored entries, followed by the unstable ones.
 
+New entries, and a received snapshot, are unstable until the server reports them as durable:
+
+    index       3   4   5   6   7   8   9
+                stored  |   unstable
+                        ^offset     ^unwritten
+
+    5, 6 and 7 are being written; 8 and 9 are part of the next write.
+
+``offset`` can be lower than the end of the stored log. In that case, the next write truncates the
+stored log.
+
 Invariant: ``applied <= applying <= committed <= last_index()``.
 
     applied     the state machine has applied all entries up to this index
@@ -9,17 +20,15 @@ Invariant: ``applied <= applying <= committed <= last_index()``.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from kvorum.common.types import Index, Term
-from kvorum.member.raft.errors import InvariantViolation, LogCompacted, LogUnavailable
+from kvorum.member.raft.errors import InvariantViolation, LogCompacted
 from kvorum.member.raft.logger import LineLogger
-from kvorum.member.raft.sizes import entries_size
-from kvorum.member.raft.storage import Storage
-from kvorum.member.raft.types import NO_INDEX, NO_LIMIT, NO_TERM, Entry, EntryID, Snapshot
-from kvorum.member.raft.unstable import Unstable
+from kvorum.member.raft.sizes import take
+from kvorum.member.raft.storage import MemoryStorage
+from kvorum.member.raft.types import NO_INDEX, NO_TERM, Entry, EntryID, Snapshot
 
 
 class LogSlice(NamedTuple):
@@ -60,51 +69,42 @@ class LogSlice(NamedTuple):
 
 
 class RaftLog:
-    """The whole log: the stored entries and the unstable ones after them, as a single sequence.
+    """The whole log: the stored entries and the unstable ones after them, as a single sequence."""
 
-    ``max_applying_size`` limits the total size, in bytes, of entries that are handed out but not
-    yet applied.
-    """
-
-    def __init__(
-        self, storage: Storage, logger: LineLogger, max_applying_size: int = NO_LIMIT
-    ) -> None:
+    def __init__(self, storage: MemoryStorage, logger: LineLogger) -> None:
         before_first = Index(storage.first_index() - 1)
-        self._storage = storage
+        self.storage = storage
         self._logger = logger
-        self.unstable = Unstable(Index(storage.last_index() + 1), logger)
+        # ``unstable[i]`` is at index ``offset + i``. Invariant: offset <= unwritten <= the index
+        # after the last entry.
+        self.unstable: list[Entry] = []
+        self.offset = self.unwritten = Index(storage.last_index() + 1)
+        # A received snapshot, until it is durable. It replaces everything in the storage.
+        self.unstable_snapshot: Snapshot | None = None
+        # The same snapshot, until it is handed out to be written.
+        self.unwritten_snapshot: Snapshot | None = None
+        # The term of the entry before ``offset``, which is requested most often.
+        self._term_before = storage.term(storage.last_index())
         # The storage only ever compacts applied entries. ``RawNode`` raises these indexes to the
         # values in the hard state and the settings.
-        self.committed = before_first
-        self.applying = before_first
-        self.applied = before_first
-        # While this is set, no entries are handed out, because the size limit is reached.
-        self.applying_paused = False
-        self._max_applying_size: Final = max_applying_size
-        self._applying_size = 0  # the sum of the bytes in ``_outstanding``
-        # Batches handed out and not yet reported as applied: (last index, bytes).
-        self._outstanding: deque[tuple[Index, int]] = deque()
+        self.committed = self.applying = self.applied = before_first
 
     def __str__(self) -> str:
-        unstable = self.unstable
         return (
             f"committed={self.committed}, applied={self.applied}, applying={self.applying}, "
-            f"unstable.offset={unstable.offset}, "
-            f"unstable.offsetInProgress={unstable.in_progress_end}, "
-            f"len(unstable.Entries)={len(unstable.entries)}"
+            f"unstable.offset={self.offset}, unstable.offsetInProgress={self.unwritten}, "
+            f"len(unstable.Entries)={len(self.unstable)}"
         )
 
     # --- bounds, terms, ids
 
     def first_index(self) -> Index:
-        # A received snapshot replaces everything in the storage, even before it is stored.
-        snapshot = self.unstable.snapshot
-        if snapshot is not None:
-            return Index(snapshot.metadata.index + 1)
-        return self._storage.first_index()
+        if self.unstable_snapshot is not None:
+            return Index(self.unstable_snapshot.metadata.index + 1)
+        return self.storage.first_index()
 
     def last_index(self) -> Index:
-        return self.unstable.last_index()
+        return Index(self.offset + len(self.unstable) - 1)
 
     def term(self, index: Index) -> Term | None:
         """Return the term at ``index``, or None if that entry is compacted or does not exist yet.
@@ -112,15 +112,12 @@ class RaftLog:
         The term is available from ``first_index() - 1`` on, because an append that starts at the
         first index contains the term of the entry before it.
         """
-        term = self.unstable.term(index)
-        if term is not None:
-            return term
-        if index + 1 < self.first_index() or index > self.last_index():
-            return None
-        try:
-            return self._storage.term(index)
-        except (LogCompacted, LogUnavailable):
-            return None
+        position = index - self.offset
+        if position >= 0:
+            return self.unstable[position].term if position < len(self.unstable) else None
+        if position == -1:
+            return self._term_before
+        return self.storage.term(index) if index + 1 >= self.first_index() else None
 
     def last_id(self) -> EntryID:
         """Return the term and index of the last entry, which may already be compacted."""
@@ -168,13 +165,29 @@ class RaftLog:
     def append(self, entries: Sequence[Entry]) -> None:
         """Store ``entries`` at their indexes, after the existing entries or in place of uncommitted
         ones."""
-        if entries:
-            # A committed entry may already have been applied, on this member or on others.
-            if entries[0].index <= self.committed:
-                raise InvariantViolation(
-                    f"after({entries[0].index - 1}) is out of range [committed({self.committed})]"
-                )
-            self.unstable.truncate_and_append(entries)
+        first = entries[0].index
+        # A committed entry may already have been applied, on this member or on others.
+        if first <= self.committed:
+            raise InvariantViolation(
+                f"after({first - 1}) is out of range [committed({self.committed})]"
+            )
+        position = first - self.offset
+        # The position in the list determines the index, so there must be no gaps.
+        assert position <= len(self.unstable), (first, str(self))
+        assert entries[-1].index == first + len(entries) - 1, (first, entries[-1].index)
+        if position == len(self.unstable):
+            self.unstable.extend(entries)
+            return
+        if position > 0:
+            self._logger.info(f"truncate the unstable entries before index {first}")
+            self.unstable[position:] = entries
+        else:
+            self._logger.info(f"replace the unstable entries from index {first}")
+            before = self.term(Index(first - 1))
+            assert before is not None, (first, str(self))
+            self.unstable, self.offset, self._term_before = list(entries), first, before
+        # The old entries may be on disk, or on their way there. The new ones must replace them.
+        self.unwritten = min(self.unwritten, first)
 
     def maybe_append(self, piece: LogSlice, committed: Index) -> Index | None:
         """Append a leader's entries.
@@ -233,8 +246,40 @@ class RaftLog:
             f"log [{self}] starts to restore snapshot [index: {meta.index}, term: {meta.term}]"
         )
         self.committed = meta.index
-        self.unstable.restore(snapshot)
-        assert self.last_index() == self.committed, (self.last_index(), self.committed)
+        self.unstable_snapshot = self.unwritten_snapshot = snapshot
+        self.unstable = []
+        self.offset = self.unwritten = Index(meta.index + 1)
+        self._term_before = meta.term
+
+    # --- writing
+
+    def take_unwritten(self) -> list[Entry]:
+        """Return the entries that have not been handed out to be written yet."""
+        entries = self.unstable[self.unwritten - self.offset :]
+        self.unwritten = Index(self.unwritten + len(entries))
+        return entries
+
+    def stable_to(self, last: EntryID) -> None:
+        """Record that the entries up to ``last`` are durable, and that no pending write replaces
+        them. Does nothing if a new leader or a snapshot has replaced ``last`` in the meantime."""
+        index, snapshot = last.index, self.unstable_snapshot
+        position = index - self.offset
+        if snapshot is not None and snapshot.metadata.index == index:
+            self._logger.debug(f"entry at index {index} matched unstable snapshot; ignoring")
+        elif not 0 <= position < len(self.unstable):
+            # This is normal, because several writes can cover the same entry (see ``Write``).
+            self._logger.debug(f"entry at index {index} missing from unstable log; ignoring")
+        elif (term := self.unstable[position].term) != last.term:
+            self._logger.info(
+                f"entry at (index,term)=({index},{last.term}) mismatched with "
+                f"entry at ({index},{term}) in unstable log; ignoring"
+            )
+        else:
+            # From now on, these entries are read from the storage.
+            assert index < self.unwritten, (index, str(self))
+            assert self.storage.term(index) == term, (last, str(self))
+            del self.unstable[: position + 1]
+            self.offset, self._term_before = Index(index + 1), term
 
     # --- committing
 
@@ -258,76 +303,24 @@ class RaftLog:
         Entries from earlier terms are committed only indirectly, with a later entry of the current
         term (section 5.4.2, figure 8).
         """
-        if at.index > self.committed and at.term and self.matches(at):
-            self.commit_to(at.index)
+        if at.index > self.committed and self.term(at.index) == at.term:
+            self.committed = at.index
             return True
         return False
 
     # --- applying
 
-    def max_appliable(self, allow_unstable: bool) -> Index:
-        """Return the last index that can be applied now.
-
-        ``allow_unstable`` includes committed entries that are not yet durable on this member. Use
-        it only if the server persists the entries of a Ready before it applies any.
-        """
-        if allow_unstable:
-            return self.committed
-        return min(self.committed, Index(self.unstable.offset - 1))
-
-    def has_next_committed(self, allow_unstable: bool) -> bool:
-        """Whether ``next_committed`` would return any entries. This check is cheap."""
-        # A received snapshot must be applied first, because the following entries build on its
-        # state.
-        if self.applying_paused or self.unstable.snapshot is not None:
-            return False
-        return self.applying < self.max_appliable(allow_unstable)
-
-    def next_committed(self, allow_unstable: bool) -> list[Entry]:
-        """Return the next committed entries to apply, within the limit on the size of unapplied
-        entries."""
-        if not self.has_next_committed(allow_unstable):
+    def take_committed(self, max_size: int) -> list[Entry]:
+        """Return the next entries that are both committed and durable on this member, up to
+        ``max_size`` bytes, but at least one if there are any. Each entry is returned only once."""
+        last = min(self.committed, self.offset - 1)
+        # A received snapshot comes first, because the following entries build on its state.
+        if self.applying >= last or self.unstable_snapshot is not None:
             return []
-        room = self._max_applying_size - self._applying_size
-        if room <= 0:
-            raise InvariantViolation(
-                f"applying entry size ({self._max_applying_size}-{self._applying_size})={room}"
-                " not positive"
-            )
-        # At least one entry is returned, even if it exceeds the limit. Otherwise a large entry
-        # would block the log.
-        lo, hi = Index(self.applying + 1), Index(self.max_appliable(allow_unstable) + 1)
-        return self.slice(lo, hi, room)
-
-    def accept_applying(self, entries: Sequence[Entry], allow_unstable: bool) -> None:
-        """Record that ``entries``, just returned by ``next_committed``, are about to be applied.
-
-        If they reach the size limit, or if the limit has cut this batch short, no more entries are
-        handed out until some have been applied.
-        """
-        last = entries[-1].index
-        if self.committed < last:
-            raise InvariantViolation(
-                f"applying({last}) is out of range "
-                f"[prevApplying({self.applying}), committed({self.committed})]"
-            )
-        # Every entry is applied exactly once, and in order.
+        entries = self.storage.entries(Index(self.applying + 1), Index(last + 1), max_size)
         assert entries[0].index == self.applying + 1, (entries[0].index, self.applying)
-        self.applying = last
-        size = entries_size(entries)
-        self._outstanding.append((last, size))
-        self._applying_size += size
-        self.applying_paused = (
-            self._applying_size >= self._max_applying_size
-            or last < self.max_appliable(allow_unstable)
-        )
-
-    def release_applying(self, last: Index) -> None:
-        """Record that all batches up to the one that ends at ``last`` have been applied."""
-        outstanding = self._outstanding
-        while outstanding and outstanding[0][0] <= last:
-            self._applying_size -= outstanding.popleft()[1]
-        assert self._applying_size >= 0, (self._applying_size, last)
+        self.applying = entries[-1].index
+        return entries
 
     def applied_to(self, index: Index) -> None:
         """Record that the state machine has applied all entries up to ``index``."""
@@ -340,81 +333,36 @@ class RaftLog:
         # A snapshot was applied, whose entries were never handed out.
         if self.applying < index:
             self.applying = index
-        assert self.applying <= self.committed, (self.applying, self.committed)
-        self.applying_paused = self._applying_size >= self._max_applying_size
 
     # --- reading
 
-    def snapshot(self) -> Snapshot:
-        """Return the newest snapshot.
-
-        Raises SnapshotTemporarilyUnavailable while one is being prepared.
-        """
-        if self.unstable.snapshot is not None:
-            return self.unstable.snapshot
-        return self._storage.snapshot()
-
     def entries_from(self, lo: Index, max_size: int) -> list[Entry]:
-        """Return the entries from ``lo`` on, up to ``max_size`` bytes, but at least one if any
-        exist.
-
-        Raises LogCompacted if ``lo`` is compacted.
-        """
-        last = self.last_index()
-        return [] if lo > last else self.slice(lo, Index(last + 1), max_size)
+        """Return the entries from ``lo`` on, like ``slice``, or none if the log ends before it."""
+        end = Index(self.offset + len(self.unstable))
+        return self.slice(lo, end, max_size) if lo < end else []
 
     def slice(self, lo: Index, hi: Index, max_size: int) -> list[Entry]:
         """Return the entries in ``[lo, hi)``, up to ``max_size`` bytes, but at least one.
 
         Raises LogCompacted if ``lo`` is compacted.
         """
-        unstable = self.unstable
-        if lo >= unstable.offset:
-            return unstable.slice(lo, hi, max_size)
-        self._check_bounds(lo, hi)
-        if lo == hi:
-            return []
-        cut = min(hi, unstable.offset)
-        try:
-            stored = self._storage.entries(lo, cut, max_size)
-        except LogUnavailable as error:
-            raise InvariantViolation(f"entries[{lo}:{cut}) is unavailable from storage") from error
-        assert not stored or stored[0].index == lo, (stored[0].index, lo)
-        # If the storage returned fewer entries than requested, they have used up ``max_size``.
-        if hi == cut or len(stored) < cut - lo:
-            return stored
-        return self._extend(stored, hi, max_size)
-
-    def _extend(self, stored: list[Entry], hi: Index, max_size: int) -> list[Entry]:
-        """Return ``stored``, followed by the unstable entries below ``hi`` that fit within
-        ``max_size``."""
-        room = max_size - entries_size(stored)
-        if room <= 0:
-            return stored
-        more = self.unstable.slice(self.unstable.offset, hi, room)
-        # ``slice`` always returns at least one entry, but ``stored`` already contains one.
-        if len(more) == 1 and entries_size(more) > room:
-            return stored
-        return stored + more
-
-    def _check_bounds(self, lo: Index, hi: Index) -> None:
-        """Raise LogCompacted if ``lo`` is compacted, or InvariantViolation if the range is
-        invalid."""
-        if lo > hi:
-            raise InvariantViolation(f"invalid slice {lo} > {hi}")
-        first = self.first_index()
-        if lo < first:
+        offset, unstable = self.offset, self.unstable
+        if not lo <= hi <= offset + len(unstable):
+            raise InvariantViolation(f"slice[{lo},{hi}) out of bound [{self}]")
+        if lo >= offset:
+            return take(unstable, lo - offset, hi - offset, max_size)
+        if self.unstable_snapshot is not None and lo < self.first_index():
             raise LogCompacted
-        last = self.last_index()
-        if hi > last + 1:
-            raise InvariantViolation(f"slice[{lo},{hi}) out of bound [{first},{last}]")
+        stored = self.storage.entries(lo, min(hi, offset), max_size)
+        # If the storage returned fewer entries than requested, they have used up ``max_size``.
+        if hi <= offset or len(stored) < offset - lo:
+            return stored
+        return take(stored + unstable[: hi - offset], 0, hi - lo, max_size)
 
     def scan(self, lo: Index, hi: Index, page_size: int) -> Iterator[Entry]:
         """Iterate over the entries in ``[lo, hi)``, reading them in pages of about ``page_size``
         bytes."""
         while lo < hi:
             page = self.slice(lo, hi, page_size)
-            if not page:
-                raise InvariantViolation(f"got 0 entries in [{lo}, {hi})")
             yield from page
             lo = Index(lo + len(page))

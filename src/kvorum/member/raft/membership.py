@@ -43,8 +43,10 @@ def propose(r: Raft, entries: Sequence[Entry]) -> None:
             "progress; dropping proposal"
         )
         raise ProposalDropped
-    if [entry for entry in entries if entry.type]:
-        entries = _admit_conf_changes(r, entries)
+    for entry in entries:
+        if entry.type:
+            entries = _admit_conf_changes(r, entries)
+            break
     r.append(entries)
     replication.broadcast_append(r)
 
@@ -146,10 +148,9 @@ def switch(r: Raft, outcome: ChangedConfig) -> ConfState:
     r.logger.info(f"{r.id:x} switched to configuration {config}")
     state = config.conf_state()
     own = r.tracker.progress.get(r.id)
-    r.is_learner = own is not None and own.is_learner
     if r.state is not StateType.LEADER:
         return state
-    if own is None or r.is_learner:
+    if own is None or own.is_learner:
         if r.config.step_down_on_removal:
             r.become_follower(r.term, NONE)
         return state

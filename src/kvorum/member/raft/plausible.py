@@ -13,7 +13,7 @@ from typing import Final
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.log import LogSlice
 from kvorum.member.raft.types import (
-    LOCAL_APPLY_THREAD,
+    MAX_MEMBER_ID,
     NONE,
     EntryID,
     Message,
@@ -40,7 +40,7 @@ def flaw(r: Raft, m: Message) -> str:
     if check is None:
         return "members do not send this type of message to each other"
     sender = m.from_
-    if sender == NONE or sender >= LOCAL_APPLY_THREAD:
+    if sender == NONE or sender > MAX_MEMBER_ID:
         return f"{sender:x} is not a valid member ID"
     # Followers forward these messages, also for other members, and keep the original sender.
     if kind in _PASSED_ON:
@@ -127,5 +127,5 @@ _CHECKS: Final[dict[MsgType, CheckMessage]] = {
 }
 """The messages that members send to each other, each with the function that checks its content.
 
-A member sends all other types only to itself.
+All other types are used only within a member.
 """

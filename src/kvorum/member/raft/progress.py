@@ -82,12 +82,6 @@ class Inflights:
         self._sent.clear()
         self._bytes = 0
 
-    def copy(self) -> Inflights:
-        twin = Inflights(self.max_count, self.max_bytes)
-        twin._sent = self._sent.copy()
-        twin._bytes = self._bytes
-        return twin
-
 
 class Progress:
     """What a leader knows about a member's log.

@@ -3,49 +3,52 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft import election, membership
+from kvorum.member.raft import election, membership, replication
 from kvorum.member.raft.config import Config
 from kvorum.member.raft.core import Raft
-from kvorum.member.raft.errors import (
-    InvariantViolation,
-    RaftError,
-    StepLocalMessage,
-    StepPeerNotFound,
-)
+from kvorum.member.raft.errors import InvariantViolation, StepPeerNotFound
 from kvorum.member.raft.progress import Progress
-from kvorum.member.raft.ready import (
-    Ready,
-    storage_append,
-    storage_append_response,
-    storage_apply,
-    storage_apply_response,
-)
-from kvorum.member.raft.step import step, tick
+from kvorum.member.raft.step import forget_leader, step, tick
 from kvorum.member.raft.types import (
     EMPTY_HARD_STATE,
-    LOCAL_APPLY_THREAD,
-    LOCAL_MSGS,
     NONE,
     RESPONSE_MSGS,
     AnyConfChange,
-    ConfChange,
     ConfState,
     Entry,
+    EntryID,
     HardState,
     Message,
     MsgType,
+    ReadState,
+    Snapshot,
     StateType,
 )
 
 
-class BootstrapPeer(NamedTuple):
-    """An initial member of a new cluster. ``context`` is stored in the entry that adds it."""
+class Write:
+    """What the server must make durable next: ``snapshot``, then ``entries`` and ``hard_state``."""
 
-    id: MemberID
-    context: bytes = b""
+    def __init__(self, number: int, term: Term, entries: list[Entry], held: list[Message]) -> None:
+        self.number: Final = number
+        # The member's term when the write was taken.
+        self.term: Final = term
+        # The first of these replaces everything stored at its index and after.
+        self.entries: Final = entries
+        # The messages that wait until this write and all earlier ones are durable.
+        self.held = held
+        self.snapshot: Snapshot | None = None
+        # None if it has not changed.
+        self.hard_state: HardState | None = None
+        # Whether there are entries, or a new term or vote. Losing only a commit index does no harm,
+        # because the leader sends it again.
+        self.must_sync = bool(entries)
+        # The last unstable entry, even if it belongs to an earlier write, because the completion of
+        # that write may not count (see ``RawNode.persisted``).
+        self.last: EntryID | None = None
 
 
 class RawNode:
@@ -54,43 +57,11 @@ class RawNode:
     def __init__(self, config: Config) -> None:
         """Start or restart a member from its storage."""
         self.raft: Final = _start(config)
-        self._async: Final = config.async_storage_writes
-        self._previous_lead = self.raft.lead
-        self._previous_state = self.raft.state
-        self._previous_hard_state = self.raft.hard_state()
-        # Without asynchronous writes, these are the messages with which this member tells itself
-        # that the last Ready is persisted and applied. ``advance`` delivers them.
-        self._on_advance: list[Message] = []
+        self._hard_state = self.raft.hard_state()  # as of the last write
+        # The numbers of the last write that was taken, and of the last one that is durable.
+        self._taken = self._persisted = 0
 
-    def bootstrap(self, peers: Sequence[BootstrapPeer]) -> None:
-        """Start the log of a new cluster with committed changes that add ``peers``.
-
-        Every initial member must do the same, so that their logs match. Raises RaftError if there
-        already is a log, and ValueError if there are no peers.
-        """
-        r = self.raft
-        if not peers:
-            raise ValueError("must provide at least one peer to Bootstrap")
-        if r.log.last_index():
-            raise RaftError("can't bootstrap a nonempty Storage")
-        # This makes the first Ready contain the hard state, so that the server persists it.
-        self._previous_hard_state = EMPTY_HARD_STATE
-        r.become_follower(Term(1), NONE)
-        entries = []
-        for index, peer in enumerate(peers, 1):
-            entry = membership.proposal(ConfChange(node_id=peer.id, context=peer.context))
-            entry.term, entry.index = Term(1), Index(index)
-            entries.append(entry)
-        r.log.append(entries)
-        # All initial members have these entries, so there is no need to ask a quorum.
-        r.log.committed = Index(len(entries))
-        assert r.log.last_index() == r.log.committed, str(r.log)
-        # The server will apply these changes again when it receives the entries, which has no
-        # effect. They are applied here so that this member can campaign immediately.
-        for peer in peers:
-            membership.apply_conf_change(r, ConfChange(node_id=peer.id))
-
-    # --- calls
+    # --- input
 
     def tick(self) -> None:
         """Advance the clock by one tick."""
@@ -114,14 +85,6 @@ class RawNode:
         else:
             step(r, Message(MsgType.PROP, from_=r.id, entries=entries))
 
-    def propose_conf_change(self, cc: AnyConfChange | None, local: object = None) -> None:
-        """Propose a configuration change. None leaves a joint configuration.
-
-        Raises ProposalDropped. There can only be one change at a time. If another change is not
-        applied yet, or if this one is not valid now, the leader appends an empty entry instead.
-        """
-        self.propose([membership.proposal(cc, local)])
-
     def apply_conf_change(self, cc: AnyConfChange) -> ConfState:
         """Put a committed change in force, and return the new configuration.
 
@@ -131,150 +94,144 @@ class RawNode:
         return membership.apply_conf_change(self.raft, cc)
 
     def step(self, m: Message) -> None:
-        """Handle a message from a peer, or a response from this member's storage.
+        """Handle a message from a peer.
 
-        Raises StepLocalMessage if peers must not send this type of message, StepPeerNotFound for a
-        response from a member that is not in the configuration, and ProposalDropped if a proposal
-        cannot be accepted at the moment.
+        Raises StepPeerNotFound for a response from a member that is not in the configuration, and
+        ProposalDropped if a proposal cannot be accepted at the moment.
         """
-        kind = m.type
-        # Responses from the storage come from LOCAL_APPEND_THREAD and LOCAL_APPLY_THREAD.
-        if m.from_ < LOCAL_APPLY_THREAD:
-            if kind in LOCAL_MSGS:
-                raise StepLocalMessage
-            if kind in RESPONSE_MSGS and m.from_ not in self.raft.tracker.progress:
-                raise StepPeerNotFound
+        if m.type in RESPONSE_MSGS and m.from_ not in self.raft.tracker.progress:
+            raise StepPeerNotFound
         step(self.raft, m)
 
     def read_index(self, context: bytes) -> None:
         """Request the index that must be applied before a linearizable read can be served.
 
-        A later Ready returns it in ``read_states``, with the same ``context``. If there is no
-        leader, or if a message is lost, the response never comes, so retry after some time.
+        ``take_reads`` later returns it with the same ``context``. If there is no leader, or if a
+        message is lost, the response never comes, so retry after some time.
         """
         step(self.raft, Message(MsgType.READ_INDEX, entries=[Entry(data=context)]))
 
     def transfer_leader(self, to: MemberID) -> None:
-        """Ask the leader to transfer the leadership to ``to``.
-
-        There is no response. If the leader changes, the next Ready contains the new one in
-        ``soft_state``.
-        """
+        """Ask the leader to transfer the leadership to ``to``. There is no response."""
         step(self.raft, Message(MsgType.TRANSFER_LEADER, from_=to))
 
     def forget_leader(self) -> None:
         """Make a follower forget its leader, so that it can vote for another member immediately."""
-        step(self.raft, Message(MsgType.FORGET_LEADER))
+        forget_leader(self.raft)
 
     def report_unreachable(self, member: MemberID) -> None:
         """Report that the last message to ``member`` could not be delivered."""
-        step(self.raft, Message(MsgType.UNREACHABLE, from_=member))
+        if pr := self.progress().get(member):
+            replication.on_unreachable(self.raft, member, pr)
 
     def report_snapshot(self, member: MemberID, ok: bool) -> None:
         """Report whether a snapshot was delivered to ``member``. Call this for every MsgSnap."""
-        step(self.raft, Message(MsgType.SNAP_STATUS, from_=member, reject=not ok))
+        if pr := self.progress().get(member):
+            replication.on_snapshot_status(self.raft, member, pr, ok)
 
     def progress(self) -> dict[MemberID, Progress]:
-        """Return a copy of what a leader knows about each member's log; empty on other members."""
-        copies = {}
-        if self.raft.state is StateType.LEADER:
-            for member, pr in self.raft.tracker.progress.items():
-                # Copy the in-flight window too, so that later appends do not change the copy.
-                copies[member] = twin = pr.copy()
-                twin.inflights = pr.inflights.copy()
-        return copies
+        """Return what a leader knows about each member's log; empty on other members. The result
+        is not a copy: do not modify it, and do not keep it."""
+        return self.raft.tracker.progress if self.raft.state is StateType.LEADER else {}
 
-    # --- Ready
+    # --- output
 
-    def has_ready(self) -> bool:
-        """Whether ``ready`` would return any work."""
+    def has_output(self) -> bool:
+        """Whether ``take_messages``, ``take_reads`` or ``take_unstable`` would return anything."""
         r = self.raft
-        log = r.log
+        log, was = r.log, self._hard_state
         return bool(
             r.msgs
             or r.msgs_after_append
-            or log.unstable.has_next_entries()
-            or log.has_next_committed(not self._async)
             or r.read_states
-            or r.lead != self._previous_lead
-            or r.state is not self._previous_state
-            or self._hard_state_changed()
-            or log.unstable.next_snapshot() is not None
+            or log.unwritten < log.offset + len(log.unstable)
+            or log.committed != was.commit  # a snapshot also raises it
+            or r.term != was.term
+            or r.vote != was.vote
         )
 
-    def _hard_state_changed(self) -> bool:
-        r = self.raft
-        was = self._previous_hard_state
-        return r.log.committed != was.commit or r.term != was.term or r.vote != was.vote
+    def take_messages(self) -> list[Message]:
+        """Return the messages for peers that do not have to wait for the disk, in order."""
+        messages, self.raft.msgs = self.raft.msgs, []
+        return messages
 
-    def ready(self) -> Ready:
-        """Return all pending work. The package's docstring explains how to handle it."""
+    def take_reads(self) -> list[ReadState]:
+        """Return the responses to ``read_index``."""
+        reads, self.raft.read_states = self.raft.read_states, []
+        return reads
+
+    def take_unstable(self) -> Write | None:
+        """Return the next write, or None if there is nothing to write and no message is waiting."""
         r = self.raft
         log = r.log
-        allow_unstable = not self._async
-        if self._on_advance:
-            raise InvariantViolation("two accepted Ready structs without call to Advance")
-        rd = Ready(
-            log.unstable.next_entries(),
-            log.next_committed(allow_unstable),
-            r.msgs,
-            r.read_states,
-        )
-        rd.snapshot = log.unstable.next_snapshot()
-        # This must come before the storage messages are created, because they contain the hard
-        # state.
-        self._take_states(rd)
-        if self._async:
-            for work in (storage_append(r, rd), storage_apply(r, rd)):
-                if work is not None:
-                    rd.messages.append(work)
-        else:
-            self._defer_to_advance(rd)
-        r.msgs = []
+        entries, was, now = log.take_unwritten(), self._hard_state, r.hard_state()
+        if not (entries or r.msgs_after_append or now != was):
+            return None
+        self._taken += 1
+        write = Write(self._taken, r.term, entries, r.msgs_after_append)
         r.msgs_after_append = []
-        r.read_states = []
-        log.unstable.accept_in_progress()
-        if rd.committed_entries:
-            log.accept_applying(rd.committed_entries, allow_unstable)
-        assert log.applied <= log.applying <= log.committed, str(log)
-        return rd
+        write.snapshot, log.unwritten_snapshot = log.unwritten_snapshot, None
+        if entries and write.snapshot is not None:
+            assert entries[0].index == write.snapshot.metadata.index + 1, (entries[0], str(log))
+        if now != was:
+            assert now.commit >= was.commit, (was, now)
+            write.hard_state = self._hard_state = now
+            write.must_sync |= now.term != was.term or now.vote != was.vote
+        if log.unstable:
+            write.last = EntryID(log.unstable[-1].term, log.unstable[-1].index)
+        return write
 
-    def _take_states(self, rd: Ready) -> None:
-        """Add the states that have changed since the last Ready."""
-        r = self.raft
-        rd.must_sync = bool(rd.entries)
-        if r.lead != self._previous_lead or r.state is not self._previous_state:
-            rd.soft_state = r.soft_state()
-            self._previous_lead, self._previous_state = rd.soft_state
-        if self._hard_state_changed():
-            was, now = self._previous_hard_state, r.hard_state()
-            # Losing only a commit index does no harm, because the next leader sends it again.
-            if now.vote != was.vote or now.term != was.term:
-                rd.must_sync = True
-            rd.hard_state = self._previous_hard_state = now
+    def persisted(self, write: Write) -> list[Message]:
+        """Report that ``write`` and all earlier writes are durable and in the storage. This may
+        commit entries or win an election. Returns the messages that can now be sent to peers.
 
-    def _defer_to_advance(self, rd: Ready) -> None:
-        """Add messages for peers to this Ready, and keep messages to this member until ``advance``.
+        The entries of a write from an older term do not count as stable. For example, suppose that
+        three leaders write index 5:
 
-        The server sends the former only after it has persisted the Ready.
+            in term 2    entry 2/5 (term/index)
+            in term 3    entry 3/5, which replaces it
+            in term 4    entry 2/5 again, because it is in this leader's log
+
+        If the first write completes now, 2/5 is not stable, because the write of 3/5 is still
+        pending. A new term is always written, so a later write will cover the entries.
         """
         r = self.raft
-        for m in r.msgs_after_append:
-            (self._on_advance if m.to == r.id else rd.messages).append(m)
-        for done in (storage_append_response(r, rd), storage_apply_response(r, rd)):
-            if done is not None:
-                self._on_advance.append(done)
+        assert self._persisted < write.number <= self._taken, (write.number, self._persisted)
+        assert write.term <= r.term, (write.term, r.term)
+        self._persisted = write.number
+        released = []
+        for m in write.held:
+            if m.to == r.id:
+                # This member's own vote or acknowledgement, which counts like any other.
+                step(r, m)
+            else:
+                released.append(m)
+        if write.last is not None and write.term == r.term:
+            r.log.stable_to(write.last)
+        elif write.last is not None:
+            r.logger.info(
+                f"{r.id:x} [term: {r.term}] ignored entry appends from a "
+                f"{MsgType.STORAGE_APPEND_RESP} message with lower term [term: {write.term}]"
+            )
+        # A snapshot counts in every term, because it is committed.
+        if write.snapshot is not None:
+            # A newer snapshot may have arrived while this one was being written.
+            if r.log.unstable_snapshot is write.snapshot:
+                r.log.unstable_snapshot = None
+            self.applied(write.snapshot.metadata.index)
+        return released
 
-    def advance(self) -> None:
-        """Report that the last Ready is persisted and applied.
+    def take_committed(self) -> list[Entry]:
+        """Return the next entries to apply. They are committed, and durable on this member."""
+        return self.raft.log.take_committed(self.raft.config.max_apply_size)
 
-        Do not call this if asynchronous storage writes are enabled.
-        """
-        if self._async:
-            raise InvariantViolation("Advance must not be called when using AsyncStorageWrites")
-        steps, self._on_advance = self._on_advance, []
-        for m in steps:
-            step(self.raft, m)
+    def applied(self, index: Index) -> None:
+        """Report that the entries up to ``index`` are applied."""
+        r = self.raft
+        # A snapshot may have replaced the state machine since the entries were handed out.
+        r.log.applied_to(max(index, r.log.applied))
+        if r.tracker.config.auto_leave:
+            membership.maybe_auto_leave(r)
 
 
 def _start(config: Config) -> Raft:

@@ -38,7 +38,7 @@ def on_read_index(r: Raft, m: Message) -> None:
 
 def on_commit(r: Raft) -> None:
     """Continue with the reads that arrived before the first commit in this term."""
-    if r.pending_reads and r.committed_in_term():
+    if r.committed_in_term():
         waiting, r.pending_reads = r.pending_reads, []
         for m in waiting:
             _confirm(r, m)
@@ -79,7 +79,7 @@ def answer_confirmed(r: Raft) -> None:
 def _answer(r: Raft, request: Message, index: Index) -> None:
     """Send the read index to the requesting member.
 
-    If that is this member, add it to the next Ready.
+    If that is this member, keep it for ``RawNode.take_reads``.
     """
     assert index <= r.log.committed, (index, r.log.committed)
     if request.from_ in (NONE, r.id):
@@ -91,7 +91,7 @@ def _answer(r: Raft, request: Message, index: Index) -> None:
 
 
 def on_read_index_response(r: Raft, m: Message) -> None:
-    """Add the leader's response to this member's read to the next Ready."""
+    """Keep the leader's response to this member's read for ``RawNode.take_reads``."""
     if len(m.entries) != 1:
         r.logger.error(
             f"{r.id:x} invalid format of MsgReadIndexResp from {m.from_:x}, "

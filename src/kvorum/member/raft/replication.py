@@ -6,11 +6,7 @@ from __future__ import annotations
 from kvorum.common.types import Index, MemberID
 from kvorum.member.raft import reads
 from kvorum.member.raft.core import Raft
-from kvorum.member.raft.errors import (
-    InvariantViolation,
-    LogCompacted,
-    SnapshotTemporarilyUnavailable,
-)
+from kvorum.member.raft.errors import InvariantViolation
 from kvorum.member.raft.progress import Progress, ProgressState
 from kvorum.member.raft.sizes import payload_size
 from kvorum.member.raft.types import NO_INDEX, NONE, Entry, EntryID, Message, MsgType, StateType
@@ -44,10 +40,7 @@ def send_append(r: Raft, to: MemberID, *, if_empty: bool = True) -> bool:
     # If the window is full, send an empty append. If all appends in the window were lost, the
     # member rejects this one, which tells the leader to send them again.
     if pr.state is not ProgressState.REPLICATE or not pr.inflights.full():
-        try:
-            entries = log.entries_from(pr.next, r.config.max_size_per_msg)
-        except LogCompacted:
-            return _send_snapshot(r, to, pr)
+        entries = log.entries_from(pr.next, r.config.max_size_per_msg)
     if not entries and not if_empty:
         return False
     # ``prev`` identifies the entry before these, which the member checks.
@@ -75,14 +68,7 @@ def _send_snapshot(r: Raft, to: MemberID, pr: Progress) -> bool:
     if not pr.recent_active:
         r.logger.debug(f"ignore sending snapshot to {to:x} since it is not recently active")
         return False
-    try:
-        snapshot = r.log.snapshot()
-    except SnapshotTemporarilyUnavailable:
-        r.logger.debug(
-            f"{r.id:x} failed to send snapshot to {to:x} because snapshot is temporarily "
-            "unavailable"
-        )
-        return False
+    snapshot = r.log.storage.snapshot()
     # Entries are compacted only after a snapshot has replaced them.
     if snapshot.is_empty():
         raise InvariantViolation("need non-empty snapshot")
@@ -123,7 +109,8 @@ def on_append_response(r: Raft, m: Message, pr: Progress) -> None:
         return
     _advance_flow(r, m, pr)
     if maybe_commit(r):
-        reads.on_commit(r)
+        if r.pending_reads:
+            reads.on_commit(r)
         # Followers apply an entry only after they learn that it is committed.
         broadcast_append(r)
     elif m.from_ != r.id and pr.can_bump_commit(r.log.committed):
@@ -201,30 +188,28 @@ def on_heartbeat_response(r: Raft, m: Message, pr: Progress) -> None:
     reads.on_heartbeat_response(r, m)
 
 
-def on_snapshot_status(r: Raft, m: Message, pr: Progress) -> None:
+def on_snapshot_status(r: Raft, to: MemberID, pr: Progress, ok: bool) -> None:
     """Handle the transport's report on whether a snapshot was delivered."""
     if pr.state is not ProgressState.SNAPSHOT:
         return
-    if m.reject:
+    if not ok:
         # The snapshot never arrived, so the probe must not start after it.
         pr.pending_snapshot = NO_INDEX
     pr.become_probe()
-    outcome = "failed" if m.reject else "succeeded"
+    outcome = "succeeded" if ok else "failed"
     r.logger.debug(
-        f"{r.id:x} snapshot {outcome}, resumed sending replication messages to {m.from_:x} [{pr}]"
+        f"{r.id:x} snapshot {outcome}, resumed sending replication messages to {to:x} [{pr}]"
     )
     # After a delivery, the member itself responds soon. After a failure, the next attempt waits for
     # the response to a heartbeat.
     pr.append_paused = True
 
 
-def on_unreachable(r: Raft, m: Message, pr: Progress) -> None:
+def on_unreachable(r: Raft, to: MemberID, pr: Progress) -> None:
     """Handle a failed delivery, after which the appends in flight are probably lost."""
     if pr.state is ProgressState.REPLICATE:
         pr.become_probe()
-    r.logger.debug(
-        f"{r.id:x} failed to send message to {m.from_:x} because it is unreachable [{pr}]"
-    )
+    r.logger.debug(f"{r.id:x} failed to send message to {to:x} because it is unreachable [{pr}]")
 
 
 def on_transfer_leader(r: Raft, m: Message, pr: Progress) -> None:

@@ -1,4 +1,4 @@
-"""Calculates the size of entries, for the limits on messages and on unapplied entries.
+"""Calculates the size of entries, for the limits on messages and on batches to apply.
 
 This is the size in etcd 3.7's protobuf encoding: a tag and a varint each for the term, the index
 and the length of the data; the data itself; and two bytes for the type of a configuration change.
@@ -68,7 +68,7 @@ def take(entries: list[Entry], start: int, stop: int, max_size: int) -> list[Ent
     leader does not have to count its whole log for every message to a follower that is far behind.
     """
     assert 0 <= start <= stop <= len(entries), (start, stop, len(entries))
-    if max_size >= NO_LIMIT:
+    if max_size >= NO_LIMIT or stop - start <= 1:
         return entries[start:stop]
     taken: list[Entry] = []
     while start < stop:

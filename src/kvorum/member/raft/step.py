@@ -10,14 +10,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.common.types import MemberID
 from kvorum.member.raft import election, following, heartbeat, membership, reads, replication
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.election import Campaign
 from kvorum.member.raft.errors import ProposalDropped
 from kvorum.member.raft.progress import Progress
 from kvorum.member.raft.read_only import ReadOnlyOption
-from kvorum.member.raft.types import NONE, EntryID, Message, MsgType, Snapshot, StateType
+from kvorum.member.raft.types import NONE, Message, MsgType, StateType
 
 MessageHandler = Callable[[Raft, Message], None]
 MemberHandler = Callable[[Raft, Message, Progress], None]
@@ -47,10 +46,7 @@ def step(r: Raft, m: Message) -> None:
 
 
 def _from_member(r: Raft, m: Message) -> None:
-    """Let a leader handle a member's response, or a report from the transport about that member.
-
-    The handler also receives the member's progress.
-    """
+    """Let a leader handle a member's message. The handler also receives the member's progress."""
     progress = r.tracker.progress.get(m.from_)
     if progress is None:
         # The member was removed while its response was on the way.
@@ -114,65 +110,11 @@ def _on_older_term(r: Raft, m: Message) -> None:
         # the longer log.
         r.logger.info(election.describe_request(r, m, "rejected"))
         r.send(Message(MsgType.PRE_VOTE_RESP, to=m.from_, term=r.term, reject=True))
-    elif kind is MsgType.STORAGE_APPEND_RESP:
-        _on_older_append(r, m)
     else:
         r.logger.info(
             f"{r.id:x} [term: {r.term}] ignored a {kind} message with lower term from "
             f"{m.from_:x} [term: {m.term}]"
         )
-
-
-def _on_older_append(r: Raft, m: Message) -> None:
-    """Handle the completion of a write that was requested in an older term.
-
-    Its entries do not count as stable, because they may have been replaced since (see the example
-    in ``ready.storage_append_response``). A snapshot does count, because it is committed and never
-    replaced.
-    """
-    if m.index:
-        r.logger.info(
-            f"{r.id:x} [term: {r.term}] ignored entry appends from a {m.type} message "
-            f"with lower term [term: {m.term}]"
-        )
-    if m.snapshot is not None:
-        _snapshot_applied(r, m.snapshot)
-
-
-# --- responses from the storage
-
-
-def _on_storage_append_response(r: Raft, m: Message) -> None:
-    """Remove entries or a snapshot from the unstable log, because the storage has made them
-    durable."""
-    if m.index:
-        r.log.unstable.stable_to(EntryID(m.log_term, m.index))
-    if m.snapshot is not None:
-        _snapshot_applied(r, m.snapshot)
-
-
-def _snapshot_applied(r: Raft, snapshot: Snapshot) -> None:
-    """Note that a received snapshot is stored and has replaced the server's state machine."""
-    index = snapshot.metadata.index
-    r.log.unstable.snapshot_stable_to(index)
-    r.log.applied_to(max(index, r.log.applied))
-    # The snapshot may contain a joint configuration.
-    assert r.log.applied >= index, (r.log.applied, index)
-    membership.maybe_auto_leave(r)
-
-
-def _on_storage_apply_response(r: Raft, m: Message) -> None:
-    """Note that the server has applied committed entries."""
-    entries = m.entries
-    if not entries:
-        return
-    log = r.log
-    last = entries[-1].index
-    log.release_applying(last)
-    # A snapshot may have replaced the state machine since these entries were handed out.
-    log.applied_to(max(last, log.applied))
-    # A leader can propose to leave the joint configuration only after it has applied the change.
-    membership.maybe_auto_leave(r)
 
 
 # --- handlers for a single role
@@ -257,18 +199,20 @@ def _ignore_timeout_now(r: Raft, m: Message) -> None:
     )
 
 
-def _forget_leader(r: Raft, m: Message) -> None:
+def forget_leader(r: Raft) -> None:
     """Make a follower forget its leader, so that it can vote before its election timeout ends.
 
     The server does this when it knows that the leader is down.
     """
+    if r.state is not StateType.FOLLOWER:
+        return
     if r.config.read_only_option is ReadOnlyOption.LEASE_BASED:
         # The leader answers reads without asking a quorum, and relies on followers not to vote
         # during its lease.
         r.logger.error("ignoring MsgForgetLeader due to ReadOnlyLeaseBased")
     elif r.lead != NONE:
         r.logger.info(f"{r.id:x} forgetting leader {r.lead:x} at term {r.term}")
-        r.lead = MemberID(NONE)
+        r.lead = NONE
 
 
 # --- the tables
@@ -276,8 +220,6 @@ def _forget_leader(r: Raft, m: Message) -> None:
 _ANY_ROLE: Final[dict[MsgType, MessageHandler]] = {
     MsgType.VOTE: election.on_vote_request,
     MsgType.PRE_VOTE: election.on_vote_request,
-    MsgType.STORAGE_APPEND_RESP: _on_storage_append_response,
-    MsgType.STORAGE_APPLY_RESP: _on_storage_apply_response,
 }
 
 # These handlers are the same for candidates and pre-candidates.
@@ -296,7 +238,6 @@ _BY_ROLE: Final[dict[StateType, dict[MsgType, MessageHandler]]] = {
         MsgType.HEARTBEAT: _as_follower(following.on_heartbeat),
         MsgType.SNAP: _as_follower(following.on_snapshot),
         MsgType.TRANSFER_LEADER: _forward_or_drop,
-        MsgType.FORGET_LEADER: _forget_leader,
         MsgType.TIMEOUT_NOW: _on_timeout_now,
         MsgType.READ_INDEX: _forward_or_drop,
         MsgType.READ_INDEX_RESP: reads.on_read_index_response,
@@ -308,15 +249,12 @@ _BY_ROLE: Final[dict[StateType, dict[MsgType, MessageHandler]]] = {
     StateType.LEADER: {
         MsgType.PROP: lambda r, m: membership.propose(r, m.entries),
         MsgType.READ_INDEX: reads.on_read_index,
-        MsgType.FORGET_LEADER: lambda r, m: None,  # a leader cannot forget itself
     },
 }
 
 _LEADER_FROM_MEMBER: Final[dict[MsgType, MemberHandler]] = {
     MsgType.APP_RESP: replication.on_append_response,
     MsgType.HEARTBEAT_RESP: replication.on_heartbeat_response,
-    MsgType.SNAP_STATUS: replication.on_snapshot_status,
-    MsgType.UNREACHABLE: replication.on_unreachable,
     MsgType.TRANSFER_LEADER: replication.on_transfer_leader,
 }
 

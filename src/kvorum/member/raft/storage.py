@@ -1,9 +1,8 @@
-"""The interface for reading entries that are already on disk, and an implementation in memory."""
+"""The copy in memory of the log that is on disk."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
 
 from kvorum.common.types import Index, Term
 from kvorum.member.raft.errors import (
@@ -25,46 +24,8 @@ from kvorum.member.raft.types import (
 )
 
 
-class Storage(Protocol):
-    """The durable part of the log, as raft reads it. Raft never writes through this interface."""
-
-    def initial_state(self) -> tuple[HardState, ConfState]:
-        """Return the hard state and the configuration from before the restart.
-
-        Both are empty for a new member.
-        """
-
-    def entries(self, lo: Index, hi: Index, max_size: int) -> list[Entry]:
-        """Return the entries in ``[lo, hi)``, up to ``max_size`` bytes, but at least one.
-
-        The caller can modify the list, but not the entries, which are shared. Raises LogCompacted
-        if ``lo`` is compacted, and LogUnavailable if an entry does not exist yet.
-        """
-
-    def term(self, index: Index) -> Term:
-        """Return the term at ``index``.
-
-        Raises LogCompacted or LogUnavailable outside ``[first_index() - 1, last_index()]``.
-        """
-
-    def first_index(self) -> Index:
-        """Return the index of the first stored entry, or ``last_index() + 1`` if there is none."""
-
-    def last_index(self) -> Index:
-        """Return the index of the last entry, or the snapshot's index if no entry follows it."""
-
-    def snapshot(self) -> Snapshot:
-        """Return the newest snapshot.
-
-        Raises SnapshotTemporarilyUnavailable while one is being prepared. Its index is at least
-        ``first_index() - 1``, so that the log continues from it. It should be recent: if a member
-        was added after the snapshot was made, the snapshot's configuration does not include that
-        member, which therefore refuses the snapshot and needs a newer one.
-        """
-
-
 class MemoryStorage:
-    """A storage in memory, which keeps the log since the last compaction in a list.
+    """The durable part of the log since the last compaction. The server writes it; raft reads it.
 
     ``_entries[i]`` is at index ``_first + i``. The entry before the first one is compacted, but its
     term is kept in ``_base_term``, which is needed to check an append that starts at ``_first``.
@@ -80,9 +41,14 @@ class MemoryStorage:
         self._base_term = NO_TERM
 
     def initial_state(self) -> tuple[HardState, ConfState]:
+        """Return the hard state and the configuration from before the restart."""
         return self._hard_state, self._snapshot.metadata.conf_state
 
     def entries(self, lo: Index, hi: Index, max_size: int) -> list[Entry]:
+        """Return the entries in ``[lo, hi)``, up to ``max_size`` bytes, but at least one.
+
+        Raises LogCompacted if ``lo`` is compacted.
+        """
         first = self._first
         if lo < first:
             raise LogCompacted
@@ -91,11 +57,10 @@ class MemoryStorage:
             raise InvariantViolation(
                 f"entries' hi({hi}) is out of bound lastindex({self.last_index()})"
             )
-        if not self._entries:
-            raise LogUnavailable
         return take(self._entries, lo - first, hi - first, max_size)
 
     def term(self, index: Index) -> Term:
+        """Return the term at ``index``. Raises LogCompacted or LogUnavailable."""
         offset = index - self._first
         if offset < 0:
             # The entry itself is compacted, but its term is needed to check the append that follows

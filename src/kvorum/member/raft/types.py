@@ -20,11 +20,8 @@ NONE: Final = MemberID(0)
 NO_LIMIT: Final = (1 << 64) - 1
 """As a size limit: unlimited. As an index: after every entry."""
 
-LOCAL_APPEND_THREAD: Final = MemberID((1 << 64) - 1)
-"""The target of ``MsgStorageAppend``: the part of the server that writes this member's log."""
-
-LOCAL_APPLY_THREAD: Final = MemberID((1 << 64) - 2)
-"""The target of ``MsgStorageApply``: the part of the server that applies committed entries."""
+MAX_MEMBER_ID: Final = MemberID((1 << 64) - 3)
+"""etcd reserves the two highest IDs for the threads of a member's storage."""
 
 NO_TERM: Final = Term(0)
 NO_INDEX: Final = Index(0)
@@ -71,8 +68,7 @@ class EntryType(Labelled):
 class MsgType(Labelled):
     """The type of a message: what it requests, or which request it responds to.
 
-    HUP, BEAT and CHECK_QUORUM only reserve their numbers. In etcd, a member sends them to itself to
-    campaign, to send heartbeats and to check its quorum; here these are function calls.
+    Those in ``LOCAL_MSGS`` only reserve their numbers.
     """
 
     HUP = 0
@@ -101,8 +97,6 @@ class MsgType(Labelled):
     FORGET_LEADER = 23
 
 
-# If a peer could send a MsgStorageAppendResp over the network, it could make this member believe
-# that entries are on its disk when they are not.
 LOCAL_MSGS: Final = frozenset(
     {
         MsgType.HUP,
@@ -116,7 +110,7 @@ LOCAL_MSGS: Final = frozenset(
         MsgType.STORAGE_APPLY_RESP,
     }
 )
-"""Message types that a member sends only to itself. ``RawNode.step`` refuses them from peers."""
+"""Message types that an etcd member sends only to itself. Here, these are function calls."""
 
 # The response of a member that has since been removed must not count toward a quorum.
 RESPONSE_MSGS: Final = frozenset(
@@ -124,15 +118,11 @@ RESPONSE_MSGS: Final = frozenset(
         MsgType.APP_RESP,
         MsgType.VOTE_RESP,
         MsgType.HEARTBEAT_RESP,
-        MsgType.UNREACHABLE,
         MsgType.READ_INDEX_RESP,
         MsgType.PRE_VOTE_RESP,
-        MsgType.STORAGE_APPEND_RESP,
-        MsgType.STORAGE_APPLY_RESP,
     }
 )
-"""Message types that respond to another message. Like etcd, this includes MsgUnreachable.
-``RawNode.step`` refuses them from members that are not in the configuration."""
+"""Responses, which ``RawNode.step`` refuses from members that are not in the configuration."""
 
 
 class StateType(Labelled):
@@ -231,14 +221,6 @@ class HardState(NamedTuple):
 
 
 EMPTY_HARD_STATE: Final = HardState()
-
-
-class SoftState(NamedTuple):
-    """The current leader, as far as this member knows, and the member's own role. Neither is
-    persisted, because a member finds out both after a restart."""
-
-    lead: MemberID
-    state: StateType
 
 
 class ReadState(NamedTuple):
@@ -373,17 +355,15 @@ _FIELDS: Final = (
     "log_term",
     "reject",
     "reject_hint",
-    "responses",
     "snapshot",
     "term",
     "to",
     "type",
-    "vote",
 )
 
 
 class Message:
-    """Any message of the protocol, between members or between a member and its own storage.
+    """A message from one member to another.
 
     Each type uses some of the fields. The others are zero or empty:
 
@@ -396,8 +376,6 @@ class Message:
         ``index`` and ``log_term``: the ID of the candidate's last entry.
     MsgHeartbeat, MsgHeartbeatResp
         ``context``: the number of the newest waiting read (see ``read_only``).
-
-    Only the local storage messages use ``responses`` and ``vote``.
     """
 
     def __init__(
@@ -411,12 +389,10 @@ class Message:
         index: Index = NO_INDEX,
         entries: Sequence[Entry] = (),
         commit: Index = NO_INDEX,
-        vote: MemberID = NONE,
         snapshot: Snapshot | None = None,
         reject: bool = False,
         reject_hint: Index = NO_INDEX,
         context: bytes = b"",
-        responses: Sequence[Message] = (),
     ) -> None:
         self.type = type
         self.to = to
@@ -426,17 +402,10 @@ class Message:
         self.index = index
         self.entries = entries
         self.commit = commit
-        self.vote = vote
         self.snapshot = snapshot
         self.reject = reject
         self.reject_hint = reject_hint
         self.context = context
-        self.responses = responses
-
-    @property
-    def hard_state(self) -> HardState:
-        """The hard state that a ``MsgStorageAppend`` must persist; empty if it has not changed."""
-        return HardState(self.term, self.vote, self.commit)
 
     def __repr__(self) -> str:
         shown = ", ".join(_nonzero_fields(self))
@@ -453,7 +422,7 @@ class Message:
 def _field(message: Message, name: str) -> object:
     # One side may have the default, a tuple, and the other an empty list.
     value = getattr(message, name)
-    return list(value) if name in ("entries", "responses") else value
+    return list(value) if name == "entries" else value
 
 
 def _nonzero_fields(message: Message) -> Iterable[str]:

@@ -272,11 +272,8 @@ def _raft_config(given: Surroundings) -> RaftConfig:
         storage=given.booted.storage,
         applied=given.booted.applied,
         election_tick=given.config.election_ticks,
-        # The next batch may be written while the previous one is still being applied (thesis,
-        # section 10.2).
-        async_storage_writes=True,
         max_size_per_msg=MAX_APPEND_BYTES,
-        max_committed_size_per_ready=MAX_APPLIED_BYTES,
+        max_apply_size=MAX_APPLIED_BYTES,
         max_inflight_bytes=MAX_INFLIGHT_BYTES,
         # A leader that cannot reach a majority for an election timeout steps down, so that its
         # clients look for another member (thesis, section 6.2).

@@ -13,7 +13,7 @@ from typing import Final
 
 from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.errors import ProposalDropped, StepLocalMessage, StepPeerNotFound
+from kvorum.member.raft.errors import ProposalDropped, StepPeerNotFound
 from kvorum.member.raft.rawnode import RawNode
 from kvorum.member.raft.types import NONE, Entry, EntryType, Message, MsgType, StateType
 from kvorum.member.server.consensus.message_filter import Examine, MessageFilter
@@ -124,9 +124,9 @@ class Intake:
         """Pass one message to Raft."""
         try:
             self._node.step(message)
-        except (ProposalDropped, StepLocalMessage, StepPeerNotFound) as error:
+        except (ProposalDropped, StepPeerNotFound) as error:
             # No member can accept the proposal now, so it will time out. Or the message comes from
-            # a removed member, or has a type that is never sent.
+            # a removed member.
             lg.debug("ignored a message", message_type=message.type.label, error=repr(error))
 
     def tick(self) -> None:
@@ -178,7 +178,8 @@ class Intake:
         # Raft does not need these in order: no client has received a response to any of them yet.
         own = proposer.take_batch()
         foreign, self._foreign = self._foreign, []
-        changes = self._take_conf_changes(leading)
+        waiting = proposer.conf_changes or self._conf_changes
+        changes = self._take_conf_changes(leading) if waiting else []
         entries = [*own, *foreign, *changes] if foreign or changes else own
         if not entries:
             return
@@ -198,11 +199,8 @@ class Intake:
         a time: Raft would replace any further change with an empty entry, and that change would be
         rejected."""
         proposer = self._proposer
-        if proposer.conf_changes:
-            changes, proposer.conf_changes = proposer.conf_changes, []
-            self._add_conf_changes(changes)
-        if not self._conf_changes:
-            return []
+        self._add_conf_changes(proposer.conf_changes)
+        proposer.conf_changes = []
         wanted = proposer.wanted(self._conf_changes)
         raft = self._node.raft
         if not leading:

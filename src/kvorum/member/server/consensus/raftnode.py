@@ -13,8 +13,8 @@ passed to the state machine before its results are processed, so that one respon
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from math import inf
 from time import perf_counter
 from typing import Final, Protocol
@@ -23,16 +23,11 @@ from kvorum.common import failpoint
 from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.peer.interface import Transport
-from kvorum.member.raft.errors import StepPeerNotFound
 from kvorum.member.raft.progress import Progress
-from kvorum.member.raft.rawnode import RawNode
-from kvorum.member.raft.ready import Ready
+from kvorum.member.raft.rawnode import RawNode, Write
 from kvorum.member.raft.sizes import payload_size
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import (
-    EMPTY_HARD_STATE,
-    LOCAL_APPEND_THREAD,
-    LOCAL_APPLY_THREAD,
     NONE,
     ConfChange,
     ConfState,
@@ -157,14 +152,13 @@ class RaftNode:
         self._woken = False
         self._writing = 0
         self._silent_ticks = 0  # since a write of the log finished, or the first one started
-        self._last_write: Message | None = None  # the MsgStorageAppend of the latest write
-        # Several batches may be written together, but their completion is reported one by one. The
-        # responses of all but the last batch are kept here, with the number of bytes written, and
-        # are handled together with it.
-        self._answers: list[Message] = []
-        self._answered_bytes = 0
+        self._role = StateType.FOLLOWER
+        self._last_writes: list[Write] = []  # complete with the newest batch for the log
+        # Several batches may be synced together, but are reported one by one. Their messages and
+        # their size in bytes are collected until the last one.
+        self._released: list[Message] = []
+        self._logged_bytes = 0
         self._unlogged: HardState | None = None  # a hard state that must still be written
-        self._logged_vote = node.raft.hard_state()[:2]  # the term and vote in the log
         self._stopped = False
         # These were created before this driver, and need to know whom to wake.
         proposer.wake = reads.wake = self.wake
@@ -178,9 +172,8 @@ class RaftNode:
         self._apply_end = inf
         """The time (perf_counter) when applying must pause in this turn, so that clients are
         served. There is no limit at the start, when there are no clients yet."""
-        self._behind = False  # whether committed entries are held back in `_held`
-        self._unapplied = 0  # bytes of the entries that were written to the log since then
-        self._held: deque[Message] = deque()
+        self._batch: list[Entry] = []  # committed entries that Raft has handed over
+        self._unapplied = 0  # bytes written to the log while `_batch` has been waiting
         self._rest = failpoint.Rest(self.wake)
         self._rest_applying = failpoint.Rest(self.wake)
 
@@ -189,8 +182,6 @@ class RaftNode:
     def start(self) -> None:
         """Apply the committed entries that the backend lacks. If this member is the only voter, it
         then campaigns immediately, because no other member could lead."""
-        self.committed = self._node.raft.log.committed
-        self._take_term(self._node.raft.term)
         # Applies the committed entries before any message from another member is handled.
         self._process()
         if self._applier.conf_state.voters == (self.id,):
@@ -317,33 +308,29 @@ class RaftNode:
         self._apply_end = perf_counter() + self._apply_seconds
         try:
             self.intake.step_messages()
-            # Request one read index at a time. Reads that arrive meanwhile share the next one.
-            if not self._reads.unanswered:
-                self._reads.send()
+            self._reads.send()
             self.intake.propose(writing=self._writing > 0)
             self._process()
         except Exception as error:
             self._observer.failed(error)
 
     def _process(self) -> None:
-        """Carry out the instructions of the state machine, until there are no more."""
+        """Send, write and apply until Raft has nothing more to do. Applying comes last, so that the
+        disks of all members work in the meantime."""
         node = self._node
-        while node.has_ready():
-            if failpoint.active and self._must_rest():
+        raft = node.raft
+        while True:
+            if raft.lead != self.leader or raft.state is not self._role or raft.term != self.term:
+                self._note_leader()
+            self.committed = raft.log.committed
+            if node.has_output():
+                if failpoint.active and self._must_rest():
+                    break
+                if raft.read_states:
+                    self._confirm_reads()
+                self._send_and_write()
+            elif not self._apply():
                 break
-            ready = node.ready()
-            if ready.soft_state is not None:
-                self._take_soft_state(ready)
-            if ready.hard_state is not EMPTY_HARD_STATE:
-                commit = ready.hard_state.commit
-                assert commit >= self.committed, (commit, self.committed)
-                self.committed = commit
-                self._take_term(ready.hard_state.term)
-            if ready.read_states:
-                self._confirm_reads(ready)
-            self._dispatch(ready.messages)
-        if self._behind:
-            self._catch_up()
         # This comes last, because the entries applied above may have made reads ready.
         if not self.log_hangs:
             self._reads.release(self._applier.index)
@@ -354,20 +341,18 @@ class RaftNode:
         sending = "raftBeforeLeaderSend" if self.is_leader else "raftBeforeFollowerSend"
         return self._rest.holds("raftBeforeAdvance", sending)
 
-    def _confirm_reads(self, ready: Ready) -> None:
-        reads = self._reads
-        for state in ready.read_states:
-            reads.confirm(state.context, state.index)
+    def _confirm_reads(self) -> None:
+        for state in self._node.take_reads():
+            self._reads.confirm(state.context, state.index)
         # The next read index can be requested, for the reads that arrived in the meantime.
-        if not reads.unanswered:
-            reads.send()
+        self._reads.send()
 
-    def _take_soft_state(self, ready: Ready) -> None:
-        assert ready.soft_state is not None
-        before = self.leader
-        self.leader = ready.soft_state.lead
-        self.is_leader = ready.soft_state.state is StateType.LEADER
-        self.term = self._node.raft.term
+    def _note_leader(self) -> None:
+        """Report a change of the leader, the term or this member's role."""
+        raft, before = self._node.raft, self.leader
+        assert raft.term >= self.term, (raft.term, self.term)  # Raft paper, section 5.1
+        self.leader, self._role, self.term = raft.lead, raft.state, raft.term
+        self.is_leader = raft.state is StateType.LEADER
         self._observer.leader_changed(self.leader, is_leader=self.is_leader, term=self.term)
         if self.leader != NONE:
             # Proposals and reads may have waited for a leader.
@@ -376,46 +361,18 @@ class RaftNode:
                 # The request may have been lost with the former leader. In etcd, such reads fail.
                 self._reads.ask_again()
 
-    def _take_term(self, term: Term) -> None:
-        if term != self.term:
-            assert term > self.term, (term, self.term)  # Raft paper, section 5.1
-            self.term = term
-            self._observer.leader_changed(self.leader, is_leader=self.is_leader, term=term)
-
-    def _dispatch(self, messages: Sequence[Message]) -> None:
-        """Pass on the messages of a Ready, in an order that keeps all disks busy.
-
-        The other members come first, so that their disks work at the same time as this member's
-        (thesis, section 10.2.1). Messages that must not be sent before this member has written
-        something are not among them: Raft attaches these to the write, as its responses. The log
-        comes next, so that its disk works while this thread applies entries.
-        """
-        append = apply = None
-        peers: list[Message] = []
-        requests: list[Message] = []
-        for message in messages:
-            if message.to == LOCAL_APPEND_THREAD:
-                append = message
-            elif message.to == LOCAL_APPLY_THREAD:
-                apply = message
-            elif message.type is MsgType.VOTE:
-                requests.append(message)
-            else:
-                peers.append(message)
-        if peers:
-            self._outbox.send(peers)
-        if requests:
-            # Raft would allow a candidate to request votes before its own vote is on disk. But if
-            # it then lost power, it could campaign in the same term again after it had already been
-            # elected, and put different entries at the same positions of the log.
-            assert append is not None, "a candidate has a new term and a vote to write"
-            append.responses = [*append.responses, *requests]
-        if append is not None:
-            self._append(append)
-        elif self._must_pass_points():
-            self._append(Message(MsgType.STORAGE_APPEND))
-        if apply is not None:
-            self._apply(apply)
+    def _send_and_write(self) -> None:
+        """Send Raft's messages, then start its write, so that the disks of the other members work
+        at the same time as this member's (thesis, section 10.2.1)."""
+        messages, write = self._node.take_messages(), self._node.take_unstable()
+        if messages:
+            self._outbox.send(_hold_vote_requests(messages, write))
+        if write is not None:
+            self._write(write)
+        elif failpoint.active and not self._writing:
+            # etcd passes the failpoints around a write in every turn of consensus, and tests use
+            # them to stop a leader that only sends heartbeats.
+            self._start_write([], self._encode([]))
 
     def _deliver(self, messages: list[Message]) -> None:
         self._observer.sending(messages)
@@ -423,79 +380,59 @@ class RaftNode:
 
     # The log
 
-    def _append(self, message: Message) -> None:
-        """Write the contents of a MsgStorageAppend: a hard state, entries, or a snapshot."""
-        if message.hard_state != EMPTY_HARD_STATE:
-            self._unlogged = message.hard_state
-        if message.snapshot is not None:
-            self._append_snapshot(message, message.snapshot)
-            return
-        if not (message.entries or self._voted() or self._must_pass_points()):
-            # Only the commit index has changed. It is only a hint, because the backend knows what
-            # was applied. So it is added to the next write and needs no sync.
-            self._answer_after_writes(message.responses)
-            return
-        batch = self._encode(message.entries)
-        # The entries stay in memory until they are applied, so they count toward `MAX_UNAPPLIED`.
-        if self._behind:
-            self._count_unapplied(payload_size(message.entries))
-        # A client that waits for each response sends one put at a time. Having the kernel or a
-        # thread do the sync would cost as much as the sync itself: 0.42 ms per put instead of 0.35.
-        if len(message.entries) == 1 and self._writer.quick and self._is_alone():
-            self._finish_write(message, batch, self._writer.write_here(batch))
-            return
-        self._write(message, batch)
-
-    def _write(self, message: Message, batch: WriteBatch) -> None:
-        self._writing += 1
-        self._last_write = message
-        self._writer.write(batch, lambda result: self._logged(message, batch, result))
-
-    def _answer_after_writes(self, responses: Sequence[Message]) -> None:
-        """Handle responses that need no separate write, such as the acknowledgement of a commit
-        index. They must not overtake those of earlier writes, so they are added to the last write
-        in progress."""
-        if not self._writing:
-            self._answer(responses)
-        elif responses:
-            assert self._last_write is not None
-            self._last_write.responses = [*self._last_write.responses, *responses]
-
-    def _must_pass_points(self) -> bool:
-        """Whether something must be written only to pass the failpoints around it. etcd passes them
-        in every turn of consensus, and tests use them to stop a leader that only sends
-        heartbeats."""
-        return failpoint.active and not self._writing
-
-    def _voted(self) -> bool:
-        """Whether the term or vote in the hard state differs from the log. Both must be on disk
-        before any response is sent. Otherwise, the member could vote twice in a term after a
-        restart (Raft paper, section 5.2)."""
-        return self._unlogged is not None and self._unlogged[:2] != self._logged_vote
+    def _write(self, write: Write) -> None:
+        """Write a hard state, entries or a snapshot, in the cheapest way that is safe."""
+        if write.hard_state is not None:
+            self._unlogged = write.hard_state
+        if write.snapshot is not None:
+            self._write_snapshot(write, write.snapshot)
+        elif write.must_sync or (failpoint.active and not self._writing):
+            batch = self._encode(write.entries)
+            if self._batch or self._installing is not None:
+                self._count_unapplied(payload_size(write.entries))
+            # A client that waits for each response sends one put at a time. Having the kernel or a
+            # thread do the sync would cost as much as the sync itself: 0.42 ms per put, not 0.35.
+            if len(write.entries) == 1 and self._writer.quick and self._is_alone():
+                self._finish_writes([write], batch.size, self._writer.write_here(batch))
+            else:
+                self._start_write([write], batch)
+        elif self._writing:
+            # At most the commit index has changed. It is only a hint, because the backend knows
+            # what was applied, so it waits for the next batch. But the messages of this write must
+            # not overtake the batches in progress.
+            self._last_writes.append(write)
+        elif released := self._node.persisted(write):
+            self._outbox.send(released)
 
     def _encode(self, entries: Sequence[Entry]) -> WriteBatch:
         state, self._unlogged = self._unlogged, None
-        if state is not None:
-            self._logged_vote = state[:2]
         return self._wal.encode(state, entries)
 
-    def _append_snapshot(self, message: Message, snapshot: Snapshot) -> None:
+    def _start_write(self, writes: list[Write], batch: WriteBatch) -> None:
+        self._writing += 1
+        self._last_writes = writes
+        self._writer.write(batch, partial(self._logged, writes, batch.size))
+
+    def _write_snapshot(self, write: Write, snapshot: Snapshot) -> None:
         """Write a snapshot from the leader: first the ``.snap`` file, then the log record that
         refers to it, then the hard state that relies on both. If the member stops in between, the
         next start finds either the old state or the new one, complete."""
+        # Raft already uses the snapshot's configuration, so older changes must not be applied now.
+        assert not self._batch or self._batch[-1].index < snapshot.metadata.index, self._batch[-1]
+        self._batch = []
         self._observer.receiving_snapshot(snapshot)
         record = self._wal.encode_snapshot(SnapshotRecord.of(snapshot.metadata))
-        batch = self._encode(message.entries)
+        batch = self._encode(write.entries)
 
-        def write() -> DiskTimes:
+        def save() -> DiskTimes:
             failpoint.hit("raftBeforeSaveSnap")
             self._observer.save_snapshot(snapshot)
             failpoint.hit("raftAfterSaveSnap")
             return self._writer.save((record, batch))
 
         self._writing += 1
-        self._last_write = message
-        self._writer.submit(write, lambda result: self._logged(message, batch, result))
+        self._last_writes = [write]
+        self._writer.submit(save, partial(self._logged, self._last_writes, batch.size))
 
     def _is_alone(self) -> bool:
         """Whether no other member depends on this one's heartbeats.
@@ -510,12 +447,12 @@ class RaftNode:
     def log_state(self) -> None:
         """Write a commit index that is waiting for the next write, without a sync."""
         if self._unlogged is not None:
-            self._write(Message(MsgType.STORAGE_APPEND), self._encode([]))
+            self._start_write([], self._encode([]))
 
     def _logged(
-        self, message: Message, batch: WriteBatch, result: DiskTimes | BaseException | None
+        self, writes: list[Write], size: int, result: DiskTimes | BaseException | None
     ) -> None:
-        """Handle the completion or failure of the write for ``message``. `LogWriter.write` explains
+        """Handle the completion or failure of a batch of ``size`` bytes. `LogWriter.write` explains
         ``result``."""
         if isinstance(result, BaseException):
             self._observer.failed(result)
@@ -527,7 +464,7 @@ class RaftNode:
         self._silent_ticks = 0
         self.log_hangs = False
         try:
-            self._finish_write(message, batch, result)
+            self._finish_writes(writes, size, result)
         except Exception as error:  # as in `_advance`
             self._observer.failed(error)
             return
@@ -536,74 +473,58 @@ class RaftNode:
         if result is not None:
             self._advance()
 
-    def _finish_write(self, message: Message, batch: WriteBatch, times: DiskTimes | None) -> None:
-        """Notify Raft, and the members that are waiting, that a write is on disk. Batches that were
-        written together are reported together, in order. ``times`` is None for all but the last
-        one."""
-        answers = self._answers
-        answers += message.responses
-        self._answered_bytes += batch.size
-        if times is None:
-            self._storage.append(message.entries)
-            return
-        size, self._answers, self._answered_bytes = self._answered_bytes, [], 0
-        self._observer.logged(times, size)
-        # Before the entries, because they follow the snapshot in the log.
-        if message.snapshot is not None:
-            self._begin_install(message.snapshot)
-        self._storage.append(message.entries)
-        self._answer(answers)
-
-    def _answer(self, responses: Sequence[Message]) -> None:
-        """Deliver the responses that were waiting for a write, both to this member and to
-        others."""
-        own = self.id
-        peers = [response for response in responses if response.to != own]
-        if peers:
-            self._outbox.send(peers)
-        # The other members do not have to wait until this member has handled its own responses.
-        for response in responses:
-            if response.to == own:
-                self._respond(response)
-
-    def _respond(self, response: Message) -> None:
-        """Deliver a response to this member's own state machine. After a member has applied its own
-        removal, the state machine no longer knows it, which is not an error."""
-        try:
-            self._node.step(response)
-        except StepPeerNotFound:
-            lg.debug("ignored a message to a removed member", message_type=response.type.label)
+    def _finish_writes(self, writes: list[Write], size: int, times: DiskTimes | None) -> None:
+        """Notify Raft that writes are on disk, and send the messages that waited for them. If
+        several batches were synced together, ``times`` is None for all but the last one."""
+        for write in writes:
+            # Before the entries, because they follow the snapshot in the log.
+            if write.snapshot is not None:
+                self._begin_install(write.snapshot)
+            self._storage.append(write.entries)
+            self._released += self._node.persisted(write)
+        self._logged_bytes += size
+        if times is not None:
+            released, self._released = self._released, []
+            if released:
+                self._outbox.send(released)
+            self._observer.logged(times, self._logged_bytes)
+            self._logged_bytes = 0
 
     # Applying
 
-    def _apply(self, message: Message) -> None:
-        """Apply committed entries, or hold them back for later turns. Raft limits the entries that
-        it hands over before it is notified that they have been applied."""
+    def _apply(self) -> bool:
+        """Apply the next committed entries, if possible now. Return whether any were applied."""
+        node, applier = self._node, self._applier
+        batch = self._batch = self._batch or node.take_committed()
+        if self._installing is not None or self._stopped:
+            return False
+        if not batch:
+            if self._unapplied:
+                self._count_unapplied(-self._unapplied)
+            return False
+        if self.crowded:
+            return False
+        if perf_counter() >= self._apply_end:
+            self.wake()  # clients are served before the rest is applied
+            return False
         if failpoint.active:
-            self._behind = True
-            self._held += _one_by_one(message)
-        elif self._behind or self.crowded or perf_counter() >= self._apply_end:
-            # If older entries are held back, these must queue behind them.
-            self._behind = True
-            self._held.append(message)
-        else:
-            self._carry_out(message)
-
-    def _catch_up(self) -> None:
-        """Apply entries that were held back, as far as time allows. Raft then hands over more,
-        which wait for the next turn, so that clients are served in between."""
-        if self._installing is not None or self.crowded:
-            return
-        self._behind = bool(self._held)
-        while self._held and not self.crowded and perf_counter() < self._apply_end:
-            if failpoint.active and self._must_rest_before(self._held[0].entries[0]):
-                return
-            applied = self._carry_out(self._held.popleft())
-            self._count_unapplied(-payload_size(applied))
-        if self._behind:
-            self.wake()
-        else:
-            self._count_unapplied(-self._unapplied)
+            if self._must_rest_before(batch[0]):
+                return False
+            batch = batch[:1]
+        # An etcd leader that is still replaying its log after a start sends a database that
+        # contains more entries than the snapshot's index says. They must not be applied twice.
+        known = applier.index - batch[0].index + 1
+        assert known >= 0, (applier.index, batch[0].index)
+        for entry in batch[:known]:
+            applier.pass_over(entry, node.apply_conf_change)
+        effects = applier.apply(batch[known:], node.apply_conf_change, self._apply_end)
+        done = batch[: applier.index - batch[0].index + 1]
+        self._batch = self._batch[len(done) :]
+        if self._unapplied:
+            self._count_unapplied(-payload_size(done))
+        node.applied(done[-1].index)
+        self._observer.applied(effects)
+        return True
 
     def _must_rest_before(self, entry: Entry) -> bool:
         """Whether a failpoint delays applying this entry. Consensus continues meanwhile."""
@@ -617,29 +538,6 @@ class RaftNode:
         before counting started are not included, so the sum could fall below 0."""
         self._unapplied = max(0, self._unapplied + more)
         self._proposer.full = self._unapplied > MAX_UNAPPLIED
-
-    def _carry_out(self, message: Message) -> Sequence[Entry]:
-        """Apply the entries of a MsgStorageApply as far as time allows, and return these. The
-        others are held back. Raft is notified after the last one."""
-        entries = message.entries
-        done = self._applier.index - entries[0].index + 1
-        if done > 0:
-            # An etcd leader that is still replaying its log after a start sends a database that
-            # contains more entries than the snapshot's index says. They must not be applied twice.
-            for entry in entries[:done]:
-                self._applier.pass_over(entry, self._node.apply_conf_change)
-            entries = entries[done:]
-        apply = self._applier.apply
-        self._observer.applied(apply(entries, self._node.apply_conf_change, self._apply_end))
-        left = message.entries[-1].index - self._applier.index
-        if left > 0:
-            rest = message.entries[-left:]
-            self._held.appendleft(Message(message.type, entries=rest, responses=message.responses))
-            self._behind = True
-            return message.entries[:-left]
-        for response in message.responses:
-            self._respond(response)
-        return message.entries
 
     def _begin_install(self, snapshot: Snapshot) -> None:
         """Prepare to install the leader's snapshot, which is on disk. The log continues after it,
@@ -657,14 +555,6 @@ class RaftNode:
         self._wal.release_to(index)
         delay += failpoint.evaluate("raftAfterWALRelease").delay
         self._installing = index
-        self._behind = True
-        # Raft must still be notified that these are done. Otherwise, it would not hand over any
-        # further entries.
-        held, self._held = self._held, deque()
-        for message in held:
-            assert message.entries[-1].index <= index, (message.entries[-1].index, index)
-            for response in message.responses:
-                self._respond(response)
         if delay:
             self._loop.call_later(delay, self._install, snapshot)
         else:
@@ -675,7 +565,7 @@ class RaftNode:
             return
         index = snapshot.metadata.index
         if self._applier.index >= index:
-            # An earlier snapshot came with a newer database than this one (see `_carry_out`).
+            # An earlier snapshot came with a newer database than this one (see `_apply`).
             self._loop.call_soon(self.installed, index)
         else:
             self._observer.install_snapshot(snapshot)
@@ -690,10 +580,18 @@ class RaftNode:
         self._advance()
 
 
-def _one_by_one(message: Message) -> Iterator[Message]:
-    """Yield the same entries, each in a separate message, so that a failpoint can stop before any
-    of them. The responses go with the last one."""
-    *others, last = message.entries
-    for entry in others:
-        yield Message(message.type, entries=(entry,))
-    yield Message(message.type, entries=(last,), responses=message.responses)
+def _hold_vote_requests(messages: list[Message], write: Write | None) -> list[Message]:
+    """Make the vote requests among ``messages`` wait for ``write``, and return the other messages.
+
+    Raft would allow a candidate to request votes before its own vote is on disk. But if it then
+    lost power, it could campaign in the same term again after it had already been elected, and put
+    different entries at the same positions of the log.
+    """
+    others: list[Message] = []
+    for message in messages:
+        if message.type is MsgType.VOTE:
+            assert write is not None, "a candidate has a new term and a vote to write"
+            write.held.append(message)
+        else:
+            others.append(message)
+    return others

@@ -114,9 +114,12 @@ class LinearizableReads:
         self._gathering.append((run, request, caller, self._since))
 
     def send(self) -> None:
-        """Request a read index for all reads that were collected."""
-        if not self._gathering:
-            return
+        """Request a read index for all reads that were collected, unless a request is still
+        unanswered. Reads that arrive in the meantime share the next one."""
+        if self._gathering and not self.unanswered:
+            self._send()
+
+    def _send(self) -> None:
         # Eight bytes, as in etcd: an etcd leader returns them unchanged.
         context = self._next_id().to_bytes(8, "big")
         self._batches.append(_Batch(context, self._gathering, self._since))
@@ -133,7 +136,7 @@ class LinearizableReads:
             batch.asked = now
         # In both cases one request is enough, because the response confirms all earlier batches.
         if self._gathering:
-            self.send()
+            self._send()
         else:
             self.ask(self._batches[-1].context)
 
