@@ -178,3 +178,17 @@ def test_entries_from_further_back_do_not_overtake(sender: Sender) -> None:
     kept, again = news(A, 5), app(A, 3, entries=1, commit=Index(5))
     sender.send(kept)
     assert sender.send(again) == [kept, again]
+
+
+def test_an_acknowledgement_is_repeated_only_after_a_heartbeat(sender: Sender) -> None:
+    """The first one may have been lost, and the leader then probes after each heartbeat."""
+    assert sender.send(resp(A, 5)) == [resp(A, 5)]
+    assert sender.send(resp(A, 5)) == []
+    sender.send(Message(MsgType.HEARTBEAT_RESP, A, term=Term(3)))
+    assert sender.send(resp(A, 5)) == [resp(A, 5)]
+
+
+def test_a_rejection_or_another_term_is_not_a_repetition(sender: Sender) -> None:
+    later = Message(MsgType.APP_RESP, A, term=Term(4), index=Index(5))
+    for message in (resp(A, 5), resp(A, 5, reject=True), resp(A, 5, reject=True), later):
+        assert sender.send(message) == [message]

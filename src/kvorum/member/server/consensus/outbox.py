@@ -4,7 +4,8 @@ In one turn, Raft may send several messages to the same member: it acknowledges 
 announces every new commit index. Only the last of these matters, and Raft tolerates lost messages,
 so the others are not sent. On a busy leader, this saves every second message.
 
-In addition, an idle leader briefly delays a new commit index: see `Outbox`.
+In addition, an idle leader briefly delays a new commit index, and a follower does not repeat its
+last acknowledgement: see `Outbox`.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from kvorum.common.types import MemberID
+from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.raft.types import Message, MsgType
 
 NEWS_SECONDS: Final = 0.002
@@ -33,6 +34,10 @@ class Outbox:
     message that contains only a new commit index waits for `NEWS_SECONDS`. In such a case, this
     saves each follower one message, one response and two turns of its event loop, and the leader
     twice as much.
+
+    A follower responds to such a message by repeating its last acknowledgement. That would only
+    wake the leader and delay the follower's own client, so it is dropped. If the first
+    acknowledgement was lost, the leader asks again after the next heartbeat, and gets a response.
     """
 
     def __init__(
@@ -46,6 +51,8 @@ class Outbox:
         self._asked: dict[MemberID, float] = {}
         """The loop time at which each member last forwarded a request."""
         self._timer: asyncio.TimerHandle | None = None
+        self._acknowledged: tuple[MemberID, Term, Index] | None = None
+        """The last acknowledgement sent since the last response to a heartbeat."""
 
     def send(self, messages: Sequence[Message]) -> None:
         """Send the messages, except those that are redundant or can wait."""
@@ -60,6 +67,13 @@ class Outbox:
                 # These entries usually carry the newer commit index as well.
                 if kept is not None and not _covers(message, kept[1]):
                     out.append(kept[1])
+            elif message.type is MsgType.APP_RESP and not message.reject:
+                acknowledged = (message.to, message.term, message.index)
+                if acknowledged == self._acknowledged:
+                    continue
+                self._acknowledged = acknowledged
+            elif message.type is MsgType.HEARTBEAT_RESP:
+                self._acknowledged = None
             out.append(message)
         if self._timer is not None and not news:
             self.stop()  # nothing is held back, so there is no reason to wake an idle member
@@ -115,7 +129,7 @@ def condense(messages: Sequence[Message]) -> list[Message]:
     """Return the messages in order, without those that a later message to the same member
     covers."""
     # In most turns, no member receives two messages.
-    if len({message.to for message in messages}) == len(messages):
+    if len(messages) == 1 or len({message.to for message in messages}) == len(messages):
         return list(messages)
     kept: list[Message] = []
     last: dict[tuple[MemberID, MsgType], Message] = {}
