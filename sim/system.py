@@ -320,6 +320,9 @@ class SimPath(PurePosixPath):
         assert isinstance(node, File)
         return node.read(0, node.size)
 
+    def read_text(self) -> str:
+        return self.read_bytes().decode()
+
     def write_bytes(self, data: bytes) -> int:
         fd = self._system.open(self, os.O_CREAT | os.O_TRUNC)
         self._system.os.write(fd, data)
