@@ -47,6 +47,15 @@ if "kvorum.sidecar" in sys.orig_argv:
     signal.signal(signal.SIGUSR1, loop)
 """
 """A ``sitecustomize`` module that makes an unmodified sidecar loop forever on SIGUSR1."""
+OTHER_LOOP: Final = f"""
+import contextlib, os
+
+os.nice({NICENESS})
+with contextlib.suppress(OSError), open("/proc/self/autogroup", "w") as session:
+    session.write("{NICENESS}")
+while True:
+    pass
+"""
 
 
 def sidecar_of(member: Member) -> int:
@@ -73,11 +82,11 @@ def running(root: Path, state: str) -> Iterator[Member]:
         member.start()
         if has_sidecar:
             pid = sidecar_of(member)
+            os.kill(pid, signal.SIGPROF)  # skip its head start
             if state in SIGNALS:
                 os.kill(pid, SIGNALS[state])
         elif state == "other loop":
-            loop = f"import os\nos.nice({NICENESS})\nwhile True: pass"
-            other = subprocess.Popen([sys.executable, "-c", loop])
+            other = subprocess.Popen([sys.executable, "-c", OTHER_LOOP], start_new_session=True)
         yield member
     finally:
         member.kill()  # the sidecar exits with it

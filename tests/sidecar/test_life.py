@@ -36,9 +36,12 @@ async def test_it_starts_with_the_first_question_and_ends_with_the_member(tmp_pa
         assert children() == before
         assert (await ask(client, "Tree")).keys == 1
         [pid] = children() - before
-        assert stat_fields(pid)[16] == "10"  # its priority, which only counts within a session
-        assert os.getsid(pid) == os.getsid(0)
+        assert stat_fields(pid)[16] == "10"  # its priority
         assert os.getpgid(pid) != os.getpgid(0)  # out of reach of Ctrl-C
+        session = Path(f"/proc/{pid}/autogroup")
+        if os.access(session, os.R_OK) and os.getsid(pid) == pid:
+            os.kill(pid, signal.SIGPROF)  # as after its first second of CPU time
+            await until(lambda: session.read_text().endswith("nice 10\n"))
         # What has happened before it was started is known.
         texts = [event.text for event in (await ask(client, "Events")).events]
         assert "m became leader" in texts

@@ -151,10 +151,9 @@ def start(module: str, *arguments: str, **options: Any) -> subprocess.Popen[byte
     with NO_FORK:
         process = subprocess.Popen(
             [sys.executable, "-m", module, *arguments],
-            # Its own process group keeps a Ctrl-C in the terminal from reaching it. It stays in
-            # this session, because Linux gives each session an equal share of the CPU, whatever the
-            # priorities of its processes ("The autogroup feature" in sched(7)).
-            process_group=0,
+            # A new session keeps a Ctrl-C in the terminal from reaching it. The sidecar's helpers
+            # stay in the sidecar's session, because that is what has the low priority.
+            **({"process_group": 0} if os.nice(0) > 0 else {"start_new_session": True}),
             **options,
         )
         PRIVATE.update(filter(None, (process.stdin, process.stdout, process.stderr)))

@@ -10,6 +10,7 @@ import resource
 import signal
 import socket
 import sys
+from contextlib import suppress
 from typing import Final
 
 from kvorum.common import log
@@ -18,6 +19,9 @@ from kvorum.sidecar.functions import SidecarFunctions
 
 NICENESS: Final = 10
 """Gives priority to the server process."""
+HEAD_START: Final = 1.0
+"""Seconds of CPU time that the process may use before its session gets the low priority. It loads
+most of its modules for the first request, and an operator may be waiting for that."""
 MAX_MEMORY: Final = 1 << 30
 """Bytes. Mapped files do not count."""
 _DEATH_SIGNAL: Final = 1
@@ -49,10 +53,20 @@ async def _observe(fd: int) -> None:
     os._exit(0)
 
 
+def _lower_session(*_: object) -> None:
+    """Give this session a low priority. Many kernels divide the CPU among sessions first, and apply
+    a process's priority only within its session ("The autogroup feature" in sched(7))."""
+    if os.getsid(0) == os.getpid():
+        with suppress(OSError), open("/proc/self/autogroup", "w") as session:
+            session.write(str(NICENESS))
+
+
 def main(fd: str) -> None:
     # If this process loops forever, it does not notice that the server has exited.
     ctypes.CDLL(None).prctl(_DEATH_SIGNAL, signal.SIGKILL)
     os.nice(NICENESS)
+    signal.signal(signal.SIGPROF, _lower_session)
+    signal.setitimer(signal.ITIMER_PROF, HEAD_START)
     resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY, MAX_MEMORY))
     asyncio.run(_observe(int(fd)))
 
