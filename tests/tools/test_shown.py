@@ -63,7 +63,7 @@ def test_verdicts_and_backups_are_shown_line_by_line(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     finding = insightpb.Finding(fault=HOSTILE, figures=HOSTILE, command=HOSTILE)
-    found = insightpb.DiagnoseResponse(findings=[finding])
+    found = insightpb.DiagnoseResponse(facts=[insightpb.Fact()], findings=[finding])
     report = insightpb.BackupReport(name=HOSTILE, archive=HOSTILE, errors=[HOSTILE])
     answer = insightpb.BackupsResponse(reports=[report])
     monkeypatch.setattr(doctor, "diagnosis", lambda call: found)

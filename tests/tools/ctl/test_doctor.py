@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 import socket
 from pathlib import Path
 from typing import Any
 
 import pytest
 from support.binaries import Binaries
-from support.member import MemberFactory
+from support.member import OURS, MemberFactory
 from support.ports import free_port
 from support.wait import wait_for
 
@@ -69,6 +71,19 @@ def test_the_other_members_are_asked_if_the_local_one_is_frozen(
     done = run_ours(["doctor"], b"", {"KVORUM_DIR": str(tmp_path)})
     assert done.out.startswith(b"ok       Writes work")
     assert f"WARNING  {frozen.name} is not responding".encode() in done.out
+
+
+def test_a_sidecar_that_hangs_is_not_an_outage(members: MemberFactory) -> None:
+    member = members(OURS).start()
+    assert ctl([member.endpoint], "events", "--command-timeout=60s")[1] == 0
+    pid = member.process.pid
+    for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+        if b"kvorum.sidecar" in Path(f"/proc/{child}/cmdline").read_bytes():
+            os.kill(int(child), signal.SIGSTOP)
+    lines, code = ctl([member.endpoint], "doctor", "--command-timeout=2s")
+    assert lines[0].startswith("ok       Writes work")
+    assert any("Some checks were skipped" in line for line in lines)
+    assert code == 1
 
 
 def test_a_user_without_a_majority(kvorum_cluster: Cluster) -> None:

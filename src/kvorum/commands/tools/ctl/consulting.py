@@ -46,6 +46,13 @@ WRONG_CLOCK: Final = 30.0
 """Seconds. The times of two diagnoses only show differences between clocks that are this large."""
 _OUTSIDE: Final = ""
 """Takes the place of an endpoint for the view from outside."""
+_INCOMPLETE: Final = pb.Finding(
+    rule="incomplete",
+    severity=pb.WARNING,
+    fault="Some checks were skipped, because no member's sidecar process responded in time.",
+    figures="This does not affect clients. The machines may be very busy.",
+    command="kvorumctl doctor --command-timeout=30s",
+)
 _RANKS: Final = {Writability.UNKNOWN: 0, Writability.REFUSED: 1, Writability.WORK: 2}
 
 
@@ -143,7 +150,8 @@ class Consultation:
 
     def _failed(self, name: str, error: Error) -> None:
         self.errors[name] = error
-        if error.code == UNKNOWN_METHOD and _OUTSIDE not in self._asked:
+        is_needed = error.code == UNKNOWN_METHOD or (_is_late(error) and not self.opinions)
+        if is_needed and _OUTSIDE not in self._asked:
             from kvorum.commands.tools.ctl.outside import seen_from_outside
 
             self._asked.add(_OUTSIDE)
@@ -172,6 +180,14 @@ class Consultation:
         return with_flags(self._call, **{"endpoints": self.known, **login, **flags})
 
 
+def _is_late(error: Error) -> bool:
+    """Whether a member's server has accepted the request, but its sidecar has not responded. The
+    server may be working normally."""
+    if error.message.startswith("cannot connect"):
+        return False
+    return error.code == "DEADLINE_EXCEEDED" or error.message.startswith("kvorum: ")
+
+
 def may_follow(url: str, first: str) -> bool:
     """Whether to ask a URL that the member at the URL ``first`` has named.
 
@@ -188,14 +204,17 @@ def diagnosis(call: Invocation) -> pb.DiagnoseResponse:
     """Return the diagnosis of the cluster that the flags specify."""
     consultation = Consultation(call)
     consultation.hold()
+    errors = consultation.errors
+    has_etcd = any(error.code == UNKNOWN_METHOD for error in errors.values())
     if consultation.opinions:
         found = combined(_of_one_cluster(consultation.opinions, consultation.known))
         if add_launches(found.members, os.environ):
-            return revised(found, _scene_of(found))
+            found = revised(found, _scene_of(found))
+        if not has_etcd and all(one.endpoint == _OUTSIDE for one in consultation.opinions):
+            found.findings.append(_INCOMPLETE)
         return found
-    errors = consultation.errors
     for name, error in errors.items():
-        if isinstance(error, Denied) or name == _OUTSIDE:
+        if isinstance(error, Denied) or (name == _OUTSIDE and has_etcd):
             raise failure(error, call, code=UNKNOWN)
     scene = nobody({name: errors[name] for name in consultation.known})
     recognize(scene.members, os.environ)
