@@ -12,11 +12,12 @@ import pytest
 from google.protobuf.message import Message
 
 from kvorum.common.config import make_config
+from kvorum.common.h2.server import Method
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.telemetry import Telemetry
 from kvorum.common.types import ANONYMOUS, LeaseID, MemberID
 from kvorum.member.api.rpc.kv import KVService
-from kvorum.member.api.rpc.services import methods_of
+from kvorum.member.api.rpc.unary import unary
 from kvorum.member.backend import Backend
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.kv.header import HeaderWriter
@@ -59,25 +60,29 @@ class Member:
                 long_reads=None,
                 auth=SimpleNamespace(enabled=False),
             ),
-            users=SimpleNamespace(callers=SimpleNamespace(check_read=None)),
+            users=SimpleNamespace(callers=None),
+            reporter=SimpleNamespace(calls=None),
             consensus=SimpleNamespace(
-                proposer=SimpleNamespace(propose=None),
+                proposer=None,
                 reads=SimpleNamespace(read=self._read, waited=0.0),
             ),
             telemetry=Telemetry(),
-            upkeep=SimpleNamespace(
-                late=SimpleNamespace(limit=inf), no_space=SimpleNamespace(lets_in=None)
-            ),
+            upkeep=SimpleNamespace(late=SimpleNamespace(limit=inf), no_space=None),
             config=make_config(),
         )
-        self.methods = methods_of({"etcdserverpb.KV": KVService(cast(Server, server))})
+        kv = KVService(cast(Server, server))
+        self.methods = {
+            "Range": unary(pb.RangeRequest, kv.range),
+            "Txn": unary(pb.TxnRequest, kv.txn),
+            "RangeStream": Method(kv.range_stream, streaming=True),
+        }
 
     def _read(self, run: Callable[[Any, Any], None], request: object, caller: object) -> None:
         self.waiting.append(lambda: run(request, caller))
 
     def call(self, name: str, request: Message, call: Call) -> None:
         """The request arrives."""
-        method = self.methods[f"/etcdserverpb.KV/{name}"]
+        method = self.methods[name]
         if method.streaming:
             method.handler(call)
             assert call.on_message is not None

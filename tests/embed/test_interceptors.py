@@ -127,7 +127,7 @@ async def test_a_call_that_ends_while_its_caller_is_looked_up_has_no_handler(
         server = member.server
         monkeypatch.setattr(server.tasks, "answer", lambda call, work: waiting.append(work))
         interceptor = AuthInterceptor(server)
-        monkeypatch.setattr(interceptor, "_find", lambda call: NAMELESS)
+        monkeypatch.setattr(server.users.callers, "find", lambda call: NAMELESS)
         put = interceptor.before(METHODS[PUT.path], lambda *call: handled.append(call))
         for has_ended in (True, False):
             call = SimpleNamespace(done=False, principal=None)

@@ -1,19 +1,25 @@
-"""A table of all gRPC methods, with the permission that each requires and its path in the JSON
-gateway. The message types come from the descriptors of ``proto/``.
+"""A table of all gRPC methods, each with its handler, the permission that it requires, and its path
+in the JSON gateway. The message types come from the descriptors of ``proto/``.
 
-Services are matched to these rows by name. The interceptors use them to decide which methods a
-learner serves, and metrics and the JSON gateway get their labels and paths from them. Methods
-without a row return UNIMPLEMENTED.
+The interceptors use the rows to decide which methods a learner serves, and metrics and the JSON
+gateway get their labels and paths from them. Methods without a row return UNIMPLEMENTED.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import Enum
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
 from kvorum.common.pb import message_class, pool
+
+if TYPE_CHECKING:
+    from kvorum.member.api.rpc.services import Services
+
+FindHandler = Callable[["Services"], Callable[..., Any]]
+"""Returns a method's handler from the services of a member, which loads the service if needed."""
 
 
 class MethodKind(Enum):
@@ -52,6 +58,7 @@ class Rpc(NamedTuple):
 
     service: str
     name: str
+    handler: FindHandler
     request: type[Message]
     response: type[Message]
     kind: MethodKind
@@ -70,113 +77,148 @@ class Rpc(NamedTuple):
         return self.name, self.service, self.kind.value
 
 
-def _rpc(
-    service: str,
-    name: str,
-    *gateway: str,
-    access: Access = Access.ROLES,
-    learners: Learners = Learners.NO,
-) -> Rpc:
-    """Return a row of the table. ``gateway`` contains the paths below ``/v3/``. The message types
-    and the kind come from the descriptor."""
-    method = pool().FindServiceByName(service).methods_by_name[name]
-    kind = MethodKind.SERVER_STREAM if method.server_streaming else MethodKind.UNARY
-    return Rpc(
-        service,
-        name,
-        message_class(method.input_type),
-        message_class(method.output_type),
-        MethodKind.BIDI_STREAM if method.client_streaming else kind,
-        learners,
-        access,
-        tuple(f"/v3/{path}" for path in gateway),
-    )
+class _Service(NamedTuple):
+    """A gRPC service. ``access`` and ``learners`` apply to the methods that do not set them."""
+
+    name: str
+    access: Access = Access.ROLES
+    learners: Learners = Learners.NO
+
+    def rpc(
+        self,
+        name: str,
+        handler: FindHandler,
+        *gateway: str,
+        access: Access | None = None,
+        learners: Learners | None = None,
+    ) -> Rpc:
+        """Return a row of the table. ``gateway`` contains the paths below ``/v3/``. The message
+        types and the kind come from the descriptor."""
+        method = pool().FindServiceByName(self.name).methods_by_name[name]
+        kind = MethodKind.SERVER_STREAM if method.server_streaming else MethodKind.UNARY
+        return Rpc(
+            self.name,
+            name,
+            handler,
+            message_class(method.input_type),
+            message_class(method.output_type),
+            MethodKind.BIDI_STREAM if method.client_streaming else kind,
+            learners or self.learners,
+            access or self.access,
+            tuple(f"/v3/{path}" for path in gateway),
+        )
 
 
-_KV: Final = "etcdserverpb.KV"
-_WATCH: Final = "etcdserverpb.Watch"
-_LEASE: Final = "etcdserverpb.Lease"
-_CLUSTER: Final = "etcdserverpb.Cluster"
-_MAINTENANCE: Final = "etcdserverpb.Maintenance"
-_AUTH: Final = "etcdserverpb.Auth"
-_LOCK: Final = "v3lockpb.Lock"
-_ELECTION: Final = "v3electionpb.Election"
-_HEALTH: Final = "grpc.health.v1.Health"
-_INSIGHT: Final = "insightpb.Insight"
+_KV: Final = _Service("etcdserverpb.KV")
+_WATCH: Final = _Service("etcdserverpb.Watch")
+_LEASE: Final = _Service("etcdserverpb.Lease")
+_CLUSTER: Final = _Service("etcdserverpb.Cluster", access=Access.ROOT)
+_MAINTENANCE: Final = _Service("etcdserverpb.Maintenance", access=Access.ROOT)
+_AUTH: Final = _Service("etcdserverpb.Auth")
+_LOCK: Final = _Service("v3lockpb.Lock")
+_ELECTION: Final = _Service("v3electionpb.Election")
+_HEALTH: Final = _Service("grpc.health.v1.Health", access=Access.ANYBODY)
+_INSIGHT: Final = _Service("insightpb.Insight", access=Access.ROOT, learners=Learners.YES)
 
 _ROWS: Final = (
-    _rpc(_KV, "Range", "kv/range", learners=Learners.SERIALIZABLE),
-    _rpc(_KV, "RangeStream"),  # not served by etcd's gateway
-    _rpc(_KV, "Put", "kv/put"),
-    _rpc(_KV, "DeleteRange", "kv/deleterange"),
-    _rpc(_KV, "Txn", "kv/txn"),
-    _rpc(_KV, "Compact", "kv/compaction", access=Access.ROOT),
-    _rpc(_WATCH, "Watch", "watch"),
-    _rpc(_LEASE, "LeaseGrant", "lease/grant"),
+    _KV.rpc("Range", lambda s: s.kv.range, "kv/range", learners=Learners.SERIALIZABLE),
+    _KV.rpc("RangeStream", lambda s: s.kv.range_stream),  # not served by etcd's gateway
+    _KV.rpc("Put", lambda s: s.kv.put, "kv/put"),
+    _KV.rpc("DeleteRange", lambda s: s.kv.delete_range, "kv/deleterange"),
+    _KV.rpc("Txn", lambda s: s.kv.txn, "kv/txn"),
+    _KV.rpc("Compact", lambda s: s.kv.compact, "kv/compaction", access=Access.ROOT),
+    _WATCH.rpc("Watch", lambda s: s.watch.watch, "watch"),
+    _LEASE.rpc("LeaseGrant", lambda s: s.lease.lease_grant, "lease/grant"),
     # The paths below ``kv/`` are the old ones. etcd deprecated them in 3.4, and still serves them
     # in 3.7.
-    _rpc(_LEASE, "LeaseRevoke", "lease/revoke", "kv/lease/revoke"),
-    _rpc(_LEASE, "LeaseKeepAlive", "lease/keepalive"),
-    _rpc(_LEASE, "LeaseTimeToLive", "lease/timetolive", "kv/lease/timetolive", access=Access.USER),
-    _rpc(_LEASE, "LeaseLeases", "lease/leases", "kv/lease/leases", access=Access.USER),
-    _rpc(_CLUSTER, "MemberAdd", "cluster/member/add", access=Access.ROOT),
-    _rpc(_CLUSTER, "MemberRemove", "cluster/member/remove", access=Access.ROOT),
-    _rpc(_CLUSTER, "MemberUpdate", "cluster/member/update", access=Access.ROOT),
-    _rpc(_CLUSTER, "MemberList", "cluster/member/list", access=Access.USER),
-    _rpc(_CLUSTER, "MemberPromote", "cluster/member/promote", access=Access.ROOT),
-    _rpc(_MAINTENANCE, "Alarm", "maintenance/alarm", access=Access.USER),
-    _rpc(_MAINTENANCE, "Status", "maintenance/status", access=Access.USER, learners=Learners.YES),
-    _rpc(_MAINTENANCE, "Defragment", "maintenance/defragment", access=Access.ROOT),
-    _rpc(_MAINTENANCE, "Hash", "maintenance/hash", access=Access.ROOT),
-    _rpc(_MAINTENANCE, "HashKV", "maintenance/hashkv", access=Access.ROOT),
-    _rpc(
-        _MAINTENANCE, "Snapshot", "maintenance/snapshot", access=Access.ROOT, learners=Learners.YES
+    _LEASE.rpc("LeaseRevoke", lambda s: s.lease.lease_revoke, "lease/revoke", "kv/lease/revoke"),
+    _LEASE.rpc("LeaseKeepAlive", lambda s: s.lease.lease_keep_alive, "lease/keepalive"),
+    _LEASE.rpc(
+        "LeaseTimeToLive",
+        lambda s: s.lease.lease_time_to_live,
+        "lease/timetolive",
+        "kv/lease/timetolive",
+        access=Access.USER,
     ),
-    _rpc(_MAINTENANCE, "MoveLeader", "maintenance/transfer-leadership", access=Access.ROOT),
-    _rpc(_MAINTENANCE, "Downgrade", "maintenance/downgrade", access=Access.ROOT),
+    _LEASE.rpc(
+        "LeaseLeases",
+        lambda s: s.lease.lease_leases,
+        "lease/leases",
+        "kv/lease/leases",
+        access=Access.USER,
+    ),
+    _CLUSTER.rpc("MemberAdd", lambda s: s.cluster.member_add, "cluster/member/add"),
+    _CLUSTER.rpc("MemberRemove", lambda s: s.cluster.member_remove, "cluster/member/remove"),
+    _CLUSTER.rpc("MemberUpdate", lambda s: s.cluster.member_update, "cluster/member/update"),
+    _CLUSTER.rpc(
+        "MemberList", lambda s: s.cluster.member_list, "cluster/member/list", access=Access.USER
+    ),
+    _CLUSTER.rpc("MemberPromote", lambda s: s.cluster.member_promote, "cluster/member/promote"),
+    _MAINTENANCE.rpc(
+        "Alarm", lambda s: s.maintenance.alarm, "maintenance/alarm", access=Access.USER
+    ),
+    _MAINTENANCE.rpc(
+        "Status",
+        lambda s: s.maintenance.status,
+        "maintenance/status",
+        access=Access.USER,
+        learners=Learners.YES,
+    ),
+    _MAINTENANCE.rpc("Defragment", lambda s: s.maintenance.defragment, "maintenance/defragment"),
+    _MAINTENANCE.rpc("Hash", lambda s: s.maintenance.hash, "maintenance/hash"),
+    _MAINTENANCE.rpc("HashKV", lambda s: s.maintenance.hash_kv, "maintenance/hashkv"),
+    _MAINTENANCE.rpc(
+        "Snapshot", lambda s: s.snapshots.snapshot, "maintenance/snapshot", learners=Learners.YES
+    ),
+    _MAINTENANCE.rpc(
+        "MoveLeader", lambda s: s.maintenance.move_leader, "maintenance/transfer-leadership"
+    ),
+    _MAINTENANCE.rpc("Downgrade", lambda s: s.maintenance.downgrade, "maintenance/downgrade"),
     # Most of these require root. Like roles, this is checked when the request is executed.
-    _rpc(_AUTH, "AuthEnable", "auth/enable"),
-    _rpc(_AUTH, "AuthDisable", "auth/disable"),
-    _rpc(_AUTH, "AuthStatus", "auth/status"),
-    _rpc(_AUTH, "Authenticate", "auth/authenticate", access=Access.ANYBODY),
-    _rpc(_AUTH, "UserAdd", "auth/user/add"),
-    _rpc(_AUTH, "UserGet", "auth/user/get"),
-    _rpc(_AUTH, "UserList", "auth/user/list"),
-    _rpc(_AUTH, "UserDelete", "auth/user/delete"),
-    _rpc(_AUTH, "UserChangePassword", "auth/user/changepw"),
-    _rpc(_AUTH, "UserGrantRole", "auth/user/grant"),
-    _rpc(_AUTH, "UserRevokeRole", "auth/user/revoke"),
-    _rpc(_AUTH, "RoleAdd", "auth/role/add"),
-    _rpc(_AUTH, "RoleGet", "auth/role/get"),
-    _rpc(_AUTH, "RoleList", "auth/role/list"),
-    _rpc(_AUTH, "RoleDelete", "auth/role/delete"),
-    _rpc(_AUTH, "RoleGrantPermission", "auth/role/grant"),
-    _rpc(_AUTH, "RoleRevokePermission", "auth/role/revoke"),
-    _rpc(_LOCK, "Lock", "lock/lock"),
-    _rpc(_LOCK, "Unlock", "lock/unlock"),
-    _rpc(_ELECTION, "Campaign", "election/campaign"),
-    _rpc(_ELECTION, "Proclaim", "election/proclaim"),
-    _rpc(_ELECTION, "Leader", "election/leader"),
-    _rpc(_ELECTION, "Observe", "election/observe"),
-    _rpc(_ELECTION, "Resign", "election/resign"),
+    _AUTH.rpc("AuthEnable", lambda s: s.auth.auth_enable, "auth/enable"),
+    _AUTH.rpc("AuthDisable", lambda s: s.auth.auth_disable, "auth/disable"),
+    _AUTH.rpc("AuthStatus", lambda s: s.auth.auth_status, "auth/status"),
+    _AUTH.rpc(
+        "Authenticate", lambda s: s.auth.authenticate, "auth/authenticate", access=Access.ANYBODY
+    ),
+    _AUTH.rpc("UserAdd", lambda s: s.auth.user_add, "auth/user/add"),
+    _AUTH.rpc("UserGet", lambda s: s.auth.user_get, "auth/user/get"),
+    _AUTH.rpc("UserList", lambda s: s.auth.user_list, "auth/user/list"),
+    _AUTH.rpc("UserDelete", lambda s: s.auth.user_delete, "auth/user/delete"),
+    _AUTH.rpc("UserChangePassword", lambda s: s.auth.user_change_password, "auth/user/changepw"),
+    _AUTH.rpc("UserGrantRole", lambda s: s.auth.user_grant_role, "auth/user/grant"),
+    _AUTH.rpc("UserRevokeRole", lambda s: s.auth.user_revoke_role, "auth/user/revoke"),
+    _AUTH.rpc("RoleAdd", lambda s: s.auth.role_add, "auth/role/add"),
+    _AUTH.rpc("RoleGet", lambda s: s.auth.role_get, "auth/role/get"),
+    _AUTH.rpc("RoleList", lambda s: s.auth.role_list, "auth/role/list"),
+    _AUTH.rpc("RoleDelete", lambda s: s.auth.role_delete, "auth/role/delete"),
+    _AUTH.rpc("RoleGrantPermission", lambda s: s.auth.role_grant_permission, "auth/role/grant"),
+    _AUTH.rpc("RoleRevokePermission", lambda s: s.auth.role_revoke_permission, "auth/role/revoke"),
+    _LOCK.rpc("Lock", lambda s: s.lock.lock, "lock/lock"),
+    _LOCK.rpc("Unlock", lambda s: s.lock.unlock, "lock/unlock"),
+    _ELECTION.rpc("Campaign", lambda s: s.election.campaign, "election/campaign"),
+    _ELECTION.rpc("Proclaim", lambda s: s.election.proclaim, "election/proclaim"),
+    _ELECTION.rpc("Leader", lambda s: s.election.leader, "election/leader"),
+    _ELECTION.rpc("Observe", lambda s: s.election.observe, "election/observe"),
+    _ELECTION.rpc("Resign", lambda s: s.election.resign, "election/resign"),
     # These do not need consensus. However, etcd's learners refuse all methods except a few, and
     # these are not among them.
-    _rpc(_HEALTH, "Check", access=Access.ANYBODY),
-    _rpc(_HEALTH, "List", access=Access.ANYBODY),
-    _rpc(_HEALTH, "Watch", access=Access.ANYBODY),
+    _HEALTH.rpc("Check", lambda s: s.health.check),
+    _HEALTH.rpc("List", lambda s: s.health.list),
+    _HEALTH.rpc("Watch", lambda s: s.health.watch),
     # Kvorum's own methods. Those that show keys require permission to read them, or root.
-    _rpc(_INSIGHT, "Members", "insight/members", access=Access.USER, learners=Learners.YES),
-    _rpc(_INSIGHT, "Diagnose", "insight/diagnose", access=Access.USER, learners=Learners.YES),
-    _rpc(_INSIGHT, "Events", "insight/events", access=Access.USER, learners=Learners.YES),
-    _rpc(_INSIGHT, "Tree", "insight/tree", learners=Learners.YES),
-    _rpc(_INSIGHT, "Versions", "insight/versions", learners=Learners.YES),
-    _rpc(_INSIGHT, "Writers", "insight/writers", access=Access.ROOT, learners=Learners.YES),
-    _rpc(_INSIGHT, "Held", "insight/held", learners=Learners.YES),
-    _rpc(_INSIGHT, "Rights", "insight/rights", access=Access.ROOT, learners=Learners.YES),
-    _rpc(_INSIGHT, "Traffic", "insight/traffic", access=Access.ROOT, learners=Learners.YES),
-    _rpc(_INSIGHT, "Space", "insight/space", access=Access.ROOT, learners=Learners.YES),
-    _rpc(_INSIGHT, "Backups", "insight/backups", access=Access.ROOT, learners=Learners.YES),
-    _rpc(_INSIGHT, "Visit", "insight/visit", access=Access.ANYBODY, learners=Learners.YES),
+    _INSIGHT.rpc("Members", lambda s: s.insight.forward, "insight/members", access=Access.USER),
+    _INSIGHT.rpc("Diagnose", lambda s: s.insight.forward, "insight/diagnose", access=Access.USER),
+    _INSIGHT.rpc("Events", lambda s: s.insight.forward, "insight/events", access=Access.USER),
+    _INSIGHT.rpc("Tree", lambda s: s.insight.forward, "insight/tree", access=Access.ROLES),
+    _INSIGHT.rpc("Versions", lambda s: s.insight.forward, "insight/versions", access=Access.ROLES),
+    _INSIGHT.rpc("Writers", lambda s: s.insight.forward, "insight/writers"),
+    _INSIGHT.rpc("Held", lambda s: s.insight.forward, "insight/held", access=Access.ROLES),
+    _INSIGHT.rpc("Rights", lambda s: s.insight.forward, "insight/rights"),
+    _INSIGHT.rpc("Traffic", lambda s: s.insight.forward, "insight/traffic"),
+    _INSIGHT.rpc("Space", lambda s: s.insight.forward, "insight/space"),
+    _INSIGHT.rpc("Backups", lambda s: s.insight.forward, "insight/backups"),
+    _INSIGHT.rpc("Visit", lambda s: s.insight.visit, "insight/visit", access=Access.ANYBODY),
 )
 
 METHODS: Final = {rpc.path: rpc for rpc in _ROWS}

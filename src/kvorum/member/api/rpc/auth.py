@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from google.protobuf.message import Message
+
 from kvorum.common import errors
 from kvorum.common.errors import EtcdError
 from kvorum.common.h2.server import Call
@@ -14,8 +16,6 @@ from kvorum.member.api.rpc.unary import answer_while_wanted
 from kvorum.member.server.consensus.proposer import fail
 from kvorum.member.server.consensus.reads import Run
 from kvorum.member.server.server import Server
-
-_Handler = Callable[[Call, Any], None]
 
 
 class _Question:
@@ -51,18 +51,39 @@ class AuthService:
         self._server = server
         self._auth = server.state.auth
         self._permissions = server.state.permissions
-        self._find = server.users.callers.find
-        self._propose = server.consensus.proposer.propose
-        self.user_get = self._reading("auth_user_get", self._user)
-        self.user_list = self._reading("auth_user_list", self._users)
-        self.role_get = self._reading("auth_role_get", self._role)
-        self.role_list = self._reading("auth_role_list", self._roles)
+        self._callers = server.users.callers
+        self._proposer = server.consensus.proposer
 
-    def __getattr__(self, method: str) -> _Handler:
-        """Send the requests of all other methods through the log unchanged."""
-        # In the log, all their names have the prefix ``auth_``.
-        kind = f"auth_{method.removeprefix('auth_')}"
-        return lambda call, request: self._propose(kind, request, call)
+    # Requests that go through the log unchanged
+
+    def auth_enable(self, call: Call, request: pb.AuthEnableRequest) -> None:
+        self._proposer.propose("auth_enable", request, call)
+
+    def auth_disable(self, call: Call, request: pb.AuthDisableRequest) -> None:
+        self._proposer.propose("auth_disable", request, call)
+
+    def user_delete(self, call: Call, request: pb.AuthUserDeleteRequest) -> None:
+        self._proposer.propose("auth_user_delete", request, call)
+
+    def user_grant_role(self, call: Call, request: pb.AuthUserGrantRoleRequest) -> None:
+        self._proposer.propose("auth_user_grant_role", request, call)
+
+    def user_revoke_role(self, call: Call, request: pb.AuthUserRevokeRoleRequest) -> None:
+        self._proposer.propose("auth_user_revoke_role", request, call)
+
+    def role_add(self, call: Call, request: pb.AuthRoleAddRequest) -> None:
+        self._proposer.propose("auth_role_add", request, call)
+
+    def role_delete(self, call: Call, request: pb.AuthRoleDeleteRequest) -> None:
+        self._proposer.propose("auth_role_delete", request, call)
+
+    def role_grant_permission(self, call: Call, request: pb.AuthRoleGrantPermissionRequest) -> None:
+        self._proposer.propose("auth_role_grant_permission", request, call)
+
+    def role_revoke_permission(
+        self, call: Call, request: pb.AuthRoleRevokePermissionRequest
+    ) -> None:
+        self._proposer.propose("auth_role_revoke_permission", request, call)
 
     # Passwords
 
@@ -78,14 +99,14 @@ class AuthService:
     async def user_add(self, call: Call, request: pb.AuthUserAddRequest) -> None:
         if not request.options.no_password:
             await self._hash(call, "auth_user_add", request)
-        self._propose("auth_user_add", request, call)
+        self._proposer.propose("auth_user_add", request, call)
 
     async def user_change_password(
         self, call: Call, request: pb.AuthUserChangePasswordRequest
     ) -> None:
         if request.password:
             await self._hash(call, "auth_user_change_password", request)
-        self._propose("auth_user_change_password", request, call)
+        self._proposer.propose("auth_user_change_password", request, call)
 
     async def _hash(self, call: Call, kind: str, request: Any) -> None:
         """Hash the password in a thread, before the request goes into the log, which must never
@@ -98,7 +119,7 @@ class AuthService:
     def auth_status(self, call: Call, request: pb.AuthStatusRequest) -> None:
         # As in etcd, an invalid token causes an error here, although the method does not require
         # one.
-        self._server.users.callers.recognize(call)
+        self._callers.recognize(call)
         self._ask(self._send_status, request, call)
 
     def _send_status(self, request: Any, call: Any) -> None:
@@ -111,21 +132,32 @@ class AuthService:
         question = _Question(self._server, call)
         self._server.consensus.reads.read(lambda *_: run(request, call), request, question)
 
-    def _reading(self, kind: str, answer: Any) -> _Handler:
+    def user_get(self, call: Call, request: pb.AuthUserGetRequest) -> None:
+        self._read("auth_user_get", self._user, request, call)
+
+    def user_list(self, call: Call, request: pb.AuthUserListRequest) -> None:
+        self._read("auth_user_list", self._users, request, call)
+
+    def role_get(self, call: Call, request: pb.AuthRoleGetRequest) -> None:
+        self._read("auth_role_get", self._role, request, call)
+
+    def role_list(self, call: Call, request: pb.AuthRoleListRequest) -> None:
+        self._read("auth_role_list", self._roles, request, call)
+
+    def _read(self, kind: str, answer: Callable[[Any], Message], request: Any, call: Call) -> None:
+        """Reply with the result of ``answer``, if the caller may make a request of this kind."""
+
         def run(request: Any, call: Any) -> None:
             try:
-                self._permissions.check(kind, request, self._find(call))
+                self._permissions.check(kind, request, self._callers.find(call))
                 response = answer(request)
             except EtcdError as error:
                 fail(call, error)
             else:
                 self._server.state.reply(call, response)
 
-        def read(call: Call, request: Any) -> None:
-            self._server.users.callers.recognize(call)
-            self._ask(run, request, call)
-
-        return read
+        self._callers.recognize(call)
+        self._ask(run, request, call)
 
     def _user(self, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
         return pb.AuthUserGetResponse(roles=self._auth.roles_of(request.name))

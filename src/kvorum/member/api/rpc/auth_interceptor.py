@@ -40,7 +40,7 @@ class AuthInterceptor:
 
     def __init__(self, server: Server) -> None:
         self._server = server
-        self._find = server.users.callers.find
+        self._callers = server.users.callers
         self._waiting = 0
         self._waiting_bytes = 0
 
@@ -58,7 +58,7 @@ class AuthInterceptor:
         request may go into the log without further checks of the caller."""
 
         def name(call: Call, *message: bytes) -> None:
-            call.principal = principal = self._find(call)
+            call.principal = principal = self._callers.find(call)
             # Negative: this member does not know the caller.
             if principal.auth_revision < 0:
                 learn = self._way_to_learn(call, logged)
@@ -99,7 +99,7 @@ class AuthInterceptor:
             self._waiting -= 1
             self._waiting_bytes -= size
         if not call.done:
-            call.principal = self._find(call)
+            call.principal = self._callers.find(call)
             handler(call, *message)
             # The stream was paused, so that no messages arrive before its handler is called.
             if not message:

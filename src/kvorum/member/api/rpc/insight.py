@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from google.protobuf.message import Message
@@ -48,15 +46,13 @@ class InsightService:
         self._guests = server.users.callers.guests
         server.reactions.leader_listeners.append(self._end_visits)
 
-    def __getattr__(self, method: str) -> Callable[[Call, Message], None]:
-        return partial(self._begin, method.title())
+    def forward(self, call: Call, request: Message) -> None:
+        """Handle a method that the sidecar answers (`sidecar.insight.insight`)."""
+        answer_while_wanted(self._server.tasks, call, self._answer(call, request))
 
-    def _begin(self, name: str, call: Call, request: Message) -> None:
-        answer_while_wanted(self._server.tasks, call, self._answer(name, call, request))
-
-    async def _answer(self, name: str, call: Call, request: Message) -> None:
-        ask = self._server.insight.answer
-        answer = await ask(name, request, call.principal, client_of(call))
+    async def _answer(self, call: Call, request: Message) -> None:
+        name = call.path.rpartition("/")[2]
+        answer = await self._server.insight.answer(name, request, call.principal, client_of(call))
         self._server.state.reply(call, answer)
 
     def visit(self, call: Call, request: pb.VisitRequest) -> None:

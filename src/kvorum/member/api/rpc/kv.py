@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from time import perf_counter
 from typing import Final
 
@@ -16,7 +15,7 @@ from kvorum.member.api.rpc.unary import one_request
 from kvorum.member.ipc.observed import HEAVY
 from kvorum.member.mvcc.kv import key_of
 from kvorum.member.mvcc.reading import LargeRead, Moment
-from kvorum.member.server.consensus.proposer import Caller, fail, tell_nobody
+from kvorum.member.server.consensus.proposer import Caller, fail
 from kvorum.member.server.consensus.reads import Run
 from kvorum.member.server.kv.operations import (
     DELETE,
@@ -63,9 +62,6 @@ BACKLOG: Final = 4 * 1024 * 1024
 """While more bytes than this are unsent, a RangeStream waits for its client."""
 
 
-Heavy = Callable[[object, str, bytes, int], None]
-
-
 def _first_key(steps: Steps) -> bytes:
     """Return the first key of a transaction's operations."""
     for _, request, _ in steps:
@@ -76,9 +72,8 @@ def _first_key(steps: Steps) -> bytes:
 
 
 class KVService:
-    """Range, RangeStream, Put, DeleteRange, Txn, Compact. ``heavy`` is called for requests and
-    responses of at least `HEAVY` bytes, with the caller, the method's path, the first key, and the
-    size."""
+    """Range, RangeStream, Put, DeleteRange, Txn, Compact. Requests and responses of at least
+    `HEAVY` bytes are reported to the sidecar."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
@@ -86,27 +81,26 @@ class KVService:
         self._lessor = server.state.lessor
         self._header = server.state.header
         self._quota = server.state.quota
-        self._lets_in = server.upkeep.no_space.lets_in
-        self._propose = server.consensus.proposer.propose
+        self._no_space = server.upkeep.no_space
+        self._proposer = server.consensus.proposer
         self._reads = server.consensus.reads
         self._reads.refused = self._read_refused
-        self._read = server.consensus.reads.read
         self._late = server.upkeep.late
         self._late_after = self._late.limit
         self.times = ReadTimes(server.telemetry.server)
         self._long_reads = server.state.long_reads
         self._auth = server.state.auth
-        self._check_read = server.users.callers.check_read
+        self._callers = server.users.callers
         self._max_txn_ops = server.config.max_txn_ops
         self._max_steps = most_steps(self._max_txn_ops)
-        self.heavy: Heavy = tell_nobody
+        self._sampler = server.reporter.calls
 
     def range(self, call: Call, request: pb.RangeRequest, message: bytes) -> None:
         check_range(request)
         if request.serializable:
             self.run_range(request, call)
         else:
-            self._read(self.run_range, request, call)
+            self._reads.read(self.run_range, request, call)
 
     def run_range(self, request: pb.RangeRequest, call: Call) -> None:
         # The client has given up while its read was waiting. Skip the read, because a large
@@ -115,7 +109,7 @@ class KVService:
             return
         if self._auth.enabled:
             try:
-                self._check_read("range", request, call)
+                self._callers.check_read("range", request, call)
             except EtcdError as error:
                 self.times.refused(self._reads.waited)
                 fail(call, error)
@@ -152,7 +146,7 @@ class KVService:
                 if seconds > self._late_after:
                     self._late.add(call, seconds, request, message, waited=waited)
                 if len(message) >= HEAVY:
-                    self.heavy(call, "/etcdserverpb.KV/Range", request.key, len(message))
+                    self._sampler.heavy(call, "/etcdserverpb.KV/Range", request.key, len(message))
                 return
         self._answer_long(request, call, began or perf_counter(), waited)
 
@@ -168,7 +162,7 @@ class KVService:
                 self._late.add(call, seconds, request, answer, waited=waited)
             size = len(answer) if isinstance(answer, bytes) else sum(map(len, answer))
             if size >= HEAVY:
-                self.heavy(call, "/etcdserverpb.KV/Range", request.key, size)
+                self._sampler.heavy(call, "/etcdserverpb.KV/Range", request.key, size)
 
         caller = TimedCaller(call, ended)
         self._long_reads.answer(caller, lambda moment: self._walk(request, moment))
@@ -182,21 +176,21 @@ class KVService:
     def put(self, call: Call, request: pb.PutRequest, message: bytes) -> None:
         # As in etcd, the quota is checked before the request, here and in `txn`. So a request that
         # fails both checks gets the quota error.
-        if not (self._quota.ample or self._lets_in(call, put_cost(request))):
+        if not (self._quota.ample or self._no_space.lets_in(call, put_cost(request))):
             return
         check_put(request)
         if request.lease:
             self._check_lease(request)
         if len(message) >= HEAVY:
-            self.heavy(call, "/etcdserverpb.KV/Put", request.key, len(message))
-        self._propose("put", request, call, message)
+            self._sampler.heavy(call, "/etcdserverpb.KV/Put", request.key, len(message))
+        self._proposer.propose("put", request, call, message)
 
     def delete_range(self, call: Call, request: pb.DeleteRangeRequest, message: bytes) -> None:
         # The quota is not checked, because clients free space with deletes.
         check_delete(request)
         if request.range_end:
             self._check_effort([(DELETE, request, 0)])
-        self._propose("delete_range", request, call)
+        self._proposer.propose("delete_range", request, call)
 
     def _check_effort(self, steps: Steps) -> None:
         # The index is replaced when a leader has sent its database.
@@ -208,7 +202,7 @@ class KVService:
 
     def txn(self, call: Call, request: pb.TxnRequest, message: bytes) -> None:
         steps = take_apart(request, self._max_steps)
-        if not (self._quota.ample or self._lets_in(call, txn_cost(steps))):
+        if not (self._quota.ample or self._no_space.lets_in(call, txn_cost(steps))):
             return
         check_txn(steps, self._max_txn_ops)
         self._check_effort(steps)
@@ -216,13 +210,13 @@ class KVService:
             if kind == PUT and step.lease:
                 self._check_lease(step)
         if len(message) >= HEAVY:
-            self.heavy(call, "/etcdserverpb.KV/Txn", _first_key(steps), len(message))
+            self._sampler.heavy(call, "/etcdserverpb.KV/Txn", _first_key(steps), len(message))
         if not is_read_only(steps):
-            self._propose("txn", steps, call)
+            self._proposer.propose("txn", steps, call)
         elif is_serializable(steps):
             self._run_txn(steps, call)
         else:
-            self._read(self._run_txn, steps, call)
+            self._reads.read(self._run_txn, steps, call)
 
     def _run_txn(self, steps: Steps, call: Call) -> None:
         if call.done:
@@ -230,7 +224,7 @@ class KVService:
         ended = self.times.read_txn()
         try:
             if self._auth.enabled:
-                self._check_read("txn", steps, call)
+                self._callers.check_read("txn", steps, call)
             body = execute_read_txn(self._store, steps)
         except EtcdError as error:
             fail(call, error)
@@ -245,7 +239,7 @@ class KVService:
 
     def compact(self, call: Call, request: pb.CompactionRequest, message: bytes) -> None:
         caller = _PhysicalCompaction(call, self._server) if request.physical else call
-        self._propose("compaction", request, caller)
+        self._proposer.propose("compaction", request, caller)
 
     def range_stream(self, call: Call) -> None:
         one_request(call, pb.RangeRequest, lambda request: self._start_stream(call, request))
@@ -260,7 +254,7 @@ class KVService:
         if request.serializable:
             stream.start()
         else:
-            self._read(lambda _request, _caller: stream.start(), request, call)
+            self._reads.read(lambda _request, _caller: stream.start(), request, call)
 
 
 class _PhysicalCompaction:

@@ -29,27 +29,27 @@ class LeaseService:
         self._store = server.state.store
         self._header = server.state.header
         self._long_reads = server.state.long_reads
-        self._lets_in = server.upkeep.no_space.lets_in
-        self._propose = server.consensus.proposer.propose
+        self._no_space = server.upkeep.no_space
+        self._proposer = server.consensus.proposer
         self._auth = server.state.auth
         self._permissions = server.state.permissions
-        self._find = server.users.callers.find
+        self._callers = server.users.callers
         self._failures = server.telemetry.client.stream_failures
-        self._now = server.loop.time
+        self._loop = server.loop
         self._leases = server.cluster_work.leases
         self._leadership = server.cluster_work.leadership
         self._catch_up = server.cluster_work.leases.catch_up
         self._fast = server.config.feature_gates.enabled("FastLeaseKeepAlive")
 
     def lease_grant(self, call: Call, request: pb.LeaseGrantRequest, message: bytes) -> None:
-        if not self._lets_in(call, LEASE_COST):
+        if not self._no_space.lets_in(call, LEASE_COST):
             return
         while request.ID == 0:
-            request.ID = self._server.consensus.proposer.ids.next() & _POSITIVE
-        self._propose("lease_grant", request, call)
+            request.ID = self._proposer.ids.next() & _POSITIVE
+        self._proposer.propose("lease_grant", request, call)
 
     def lease_revoke(self, call: Call, request: pb.LeaseRevokeRequest, message: bytes) -> None:
-        self._propose("lease_revoke", request, call)
+        self._proposer.propose("lease_revoke", request, call)
 
     def lease_keep_alive(self, call: Call) -> None:
         def renew(message: bytes) -> None:
@@ -69,7 +69,7 @@ class LeaseService:
     def _renew(self, call: Call, lease: LeaseID, head: bytes) -> None:
         """Renew the lease immediately if possible. This requires that this member is certainly the
         leader."""
-        now = self._now()
+        now = self._loop.time()
         if self._leadership.is_sure(now) and (self._fast or self._catch_up.is_done()):
             # As in etcd, with FastLeaseKeepAlive the permissions are checked only for keys that are
             # already attached to the lease on this member.
@@ -93,7 +93,7 @@ class LeaseService:
 
     def _check_renewal(self, call: Call, lease: LeaseID) -> None:
         """Raise an `EtcdError` unless the caller has write permission for all keys of the lease."""
-        principal = self._find(call)
+        principal = self._callers.find(call)
         check_known(principal)
         self._permissions.check_lease(lease, principal)
 
@@ -126,7 +126,7 @@ class LeaseService:
         if self._auth.enabled:
             # etcd once showed the keys of a lease to users without read permission
             # (CVE-2023-32082).
-            self._permissions.check_reading(found.keys, self._find(call))
+            self._permissions.check_reading(found.keys, self._callers.find(call))
         call.reply(self._header.field(self._store.rev) + found.SerializeToString())
 
     def lease_leases(self, call: Call, request: pb.LeaseLeasesRequest, message: bytes) -> None:
@@ -148,5 +148,5 @@ class LeaseService:
 
     def _check_keys(self, lease: LeaseID, reader: Call) -> Iterator[None]:
         for keys in self._lessor.keys(lease, MANY):
-            self._permissions.check_reading(keys, self._find(reader))
+            self._permissions.check_reading(keys, self._callers.find(reader))
             yield

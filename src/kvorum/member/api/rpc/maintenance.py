@@ -12,7 +12,6 @@ from kvorum.common.pb.wire import int64_field
 from kvorum.common.rounds import client_of
 from kvorum.common.types import MemberID
 from kvorum.member.alarm import alarm_name
-from kvorum.member.api.rpc.snapshot import SnapshotService
 from kvorum.member.server.places import Places
 from kvorum.member.server.server import Server
 from kvorum.member.server.upkeep.defragment import defragment
@@ -32,7 +31,6 @@ class MaintenanceService:
     def __init__(self, server: Server) -> None:
         self._server = server
         self._hashes = Places(HASHES, MAX_WAITING)
-        self.snapshot = SnapshotService(server).snapshot
 
     def alarm(self, call: Call, request: pb.AlarmRequest) -> None:
         # etcd members crash if they find an unknown action in the log, so it must not get there.

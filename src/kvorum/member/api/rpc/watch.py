@@ -44,7 +44,7 @@ class WatchService:
         self._hub = server.state.hub
         self._auth = server.state.auth
         self._permissions = server.state.permissions
-        self._find = server.users.callers.find
+        self._callers = server.users.callers
         self._metrics = server.telemetry.client
 
     def watch(self, call: Call) -> None:
@@ -78,7 +78,7 @@ class WatchService:
         if not self._auth.enabled:
             return None
         try:
-            self._permissions.check_touches((touched,), self._find(call))
+            self._permissions.check_touches((touched,), self._callers.find(call))
         except EtcdError as error:
             name = GRPC_CODES[error.code]
             return f"rpc error: code = {name} desc = {error.message}"
