@@ -61,7 +61,8 @@ HOT = {
     "member/server/disk": "diskthread kernelsync logwriter",
     "member/server/sidecar": "calls reports sampling writes",
     "member/server/kv": (
-        "compares header longreads operations permissions quota ranges times touches txn validate"
+        "compares header longreads operations permissions puts quota ranges times touches txn"
+        " validate"
     ),
     "member/server/upkeep": "metrics watches",
     "member/server/users": "callers",

@@ -11,6 +11,7 @@ from kvorum.member.server.consensus import proposer as module
 from kvorum.member.server.consensus.proposer import Proposer
 from kvorum.member.server.consensus.request import TAGS, RequestIds, decode_request
 from kvorum.member.server.kv.operations import take_apart
+from kvorum.member.server.kv.puts import parse_put
 
 
 class Bench:
@@ -134,8 +135,9 @@ def test_no_byte_of_a_client_s_gets_into_the_log_unread(bench: Bench, kind: str)
         message = getattr(membershippb, field.message_type.name)
     request = message.FromString(UNREADABLE)
     carried = take_apart(request) if kind == "txn" else request
-    received = UNREADABLE if kind == "put" else b""
-    bench.proposer.propose(kind, carried, Asker(), received)
+    if kind == "put":
+        carried = parse_put(b"\n\1k\x12\1v" + UNREADABLE)
+    bench.proposer.propose(kind, carried, Asker())
     (entry,) = bench.proposer.take_batch()
     assert b"\xff" * 9 not in entry.data
     assert decode_request(entry.data)[1] == kind

@@ -1,6 +1,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import product
+from typing import Any
 
 import pytest
 from google.protobuf.message import DecodeError
@@ -19,9 +21,9 @@ from kvorum.member.server.consensus.request import (
     decode_request,
     encode_for_log,
     encode_request,
-    is_plain_put,
     readable_by_all,
 )
+from kvorum.member.server.kv.puts import PlainPut, parse_put
 
 
 def test_a_put_has_etcds_bytes() -> None:
@@ -92,14 +94,41 @@ def test_a_plain_put_is_what_it_would_be_if_encoded_anew(
     put = pb.PutRequest(key=key, value=b"v" * size)
     message = put.SerializeToString()
     assert encode_for_log(put) == message
-    assert is_plain_put(message) == (len(key) < 128 and 0 < size < 16_384)
-    assert not (more and is_plain_put(message + more))
+    parsed = parse_put(message)
+    assert isinstance(parsed, PlainPut) == (0 < len(key) < 128 and 0 < size < 16_384)
+    assert as_message(parsed) == put
+    if more and size:
+        assert not isinstance(parse_put(message + more), PlainPut)
 
 
-@given(st.binary(max_size=12).map(lambda rest: b"\n" + rest) | st.binary(max_size=8))
-def test_no_other_bytes_pass_for_a_plain_put(data: bytes) -> None:
-    if is_plain_put(data):
-        assert encode_for_log(pb.PutRequest.FromString(data)) == data
+def as_message(request: Any) -> Any:
+    """Return the protobuf object for a `PlainPut`, and any other request unchanged."""
+    if not isinstance(request, PlainPut):
+        return request
+    message = pb.PutRequest(key=request.key, value=request.value)
+    assert message.SerializeToString() == request.encoded
+    return message
+
+
+def test_no_other_bytes_pass_for_a_plain_put() -> None:
+    """Combine right and wrong tags with lengths that are short, padded, or off by one."""
+    lengths = [b"\0", b"\1", b"\2", b"\x80\0", b"\x81\0", b"\x80\1", b"\x81\1", b"\x80\x81\0"]
+    contents = [b"", b"\1", b"\x12\1", b"v" * 128, b"v" * 129]
+    fields = [b"".join(parts) for parts in product([b"\n", b"\x12", b"\x1a"], lengths, contents)]
+    plain = 0
+    for data in map(b"".join, product(fields, fields)):
+        try:
+            expected = pb.PutRequest.FromString(data)
+        except DecodeError:
+            with pytest.raises(DecodeError):
+                parse_put(data)
+            continue
+        parsed = parse_put(data)
+        assert as_message(parsed) == expected
+        if isinstance(parsed, PlainPut):
+            assert parsed.key
+            plain += 1
+    assert plain >= 8
 
 
 PUTS = st.builds(
@@ -126,7 +155,12 @@ def test_the_quick_way_reads_what_the_slow_one_reads(
         assert quick is None
         return
     assert quick is not None
-    assert (read_varint(data, quick[2])[0], *quick[:2], quick[3]) == decode_request(data)
+    assert (
+        read_varint(data, quick[2])[0],
+        quick[0],
+        as_message(quick[1]),
+        quick[3],
+    ) == decode_request(data)
 
 
 HEADERS = st.tuples(st.binary(max_size=8), st.binary(max_size=8)).map(
@@ -141,7 +175,12 @@ def test_the_quick_way_never_reads_more_than_the_slow_one(data: bytes) -> None:
     except DecodeError:
         quick = None
     if quick is not None:
-        assert (read_varint(data, quick[2])[0], *quick[:2], quick[3]) == decode_request(data)
+        assert (
+            read_varint(data, quick[2])[0],
+            quick[0],
+            as_message(quick[1]),
+            quick[3],
+        ) == decode_request(data)
 
 
 RESTS = st.sampled_from(
@@ -160,7 +199,10 @@ def test_what_another_member_logs_is_what_it_would_be_if_encoded_anew(
         parsed = pb.InternalRaftRequest.FromString(data)
     except DecodeError:
         return
-    assert readable_by_all(data, parsed.put) == encode_for_log(parsed)
+    quick = decode_plain(data)
+    assert readable_by_all(data, parsed.put if quick is None else quick[1]) == encode_for_log(
+        parsed
+    )
 
 
 def test_a_user_is_told_from_the_rest_of_a_short_id() -> None:

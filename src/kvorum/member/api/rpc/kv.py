@@ -25,6 +25,7 @@ from kvorum.member.server.kv.operations import (
     is_serializable,
     take_apart,
 )
+from kvorum.member.server.kv.puts import PlainPut
 from kvorum.member.server.kv.quota import put_cost, txn_cost
 from kvorum.member.server.kv.ranges import (
     MORE,
@@ -173,17 +174,18 @@ class KVService:
             moment = store.moment(request.revision)
         return walk(moment, request, store.backend.load_revisions, store.largest)
 
-    def put(self, call: Call, request: pb.PutRequest, message: bytes) -> None:
+    def put(self, call: Call, request: PlainPut | pb.PutRequest, message: bytes) -> None:
         # As in etcd, the quota is checked before the request, here and in `txn`. So a request that
         # fails both checks gets the quota error.
         if not (self._quota.ample or self._no_space.lets_in(call, put_cost(request))):
             return
-        check_put(request)
-        if request.lease:
-            self._check_lease(request)
+        if not isinstance(request, PlainPut):
+            check_put(request)
+            if request.lease:
+                self._check_lease(request)
         if len(message) >= HEAVY:
             self._sampler.heavy(call, "/etcdserverpb.KV/Put", request.key, len(message))
-        self._proposer.propose("put", request, call, message)
+        self._proposer.propose("put", request, call)
 
     def delete_range(self, call: Call, request: pb.DeleteRangeRequest, message: bytes) -> None:
         # The quota is not checked, because clients free space with deletes.

@@ -12,8 +12,10 @@ from google.protobuf.message import DecodeError, Message
 
 from kvorum.common.errors import Code, EtcdError
 from kvorum.common.h2.server import Call, Method
+from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import lenient
 from kvorum.member.server.consensus.proposer import fail
+from kvorum.member.server.kv.puts import parse_put
 from kvorum.member.server.tasks import Tasks, Work
 
 RequestT = TypeVar("RequestT", bound=Message)
@@ -22,16 +24,12 @@ _CARDINALITY: Final = "cardinality violation: "
 
 RequestHandler = Callable[[Call, Any, bytes], None]
 """Executes a request. It replies to the call, immediately or later, or raises an `EtcdError`. The
-bytes are the request as the client sent it, because a plain put goes into the log in this form."""
+bytes are the request as the client sent it."""
 
 
 def unary(request_type: type[RequestT], handler: RequestHandler) -> Method:
     """Return a method that takes one request of this type."""
-    parse: Callable[[bytes], RequestT] = request_type.FromString
-    if not request_type.DESCRIPTOR.fields:
-        # For a type without fields, the C parser accepts a field with the number 0, which is
-        # malformed. An etcd member that finds this in the log crashes.
-        parse = partial(lenient.decode, request_type, most=lenient.MOST)
+    parse = _parser(request_type)
 
     def handle(call: Call, message: bytes) -> None:
         try:
@@ -49,6 +47,16 @@ def unary(request_type: type[RequestT], handler: RequestHandler) -> Method:
             fail(call, error)
 
     return Method(handle, streaming=False)
+
+
+def _parser(request_type: type[Message]) -> Callable[[bytes], Any]:
+    if request_type is pb.PutRequest:
+        return parse_put
+    if not request_type.DESCRIPTOR.fields:
+        # For a type without fields, the C parser accepts a field with the number 0, which is
+        # malformed. An etcd member that finds this in the log crashes.
+        return partial(lenient.decode, request_type, most=lenient.MOST)
+    return request_type.FromString
 
 
 def parse_stream_message(

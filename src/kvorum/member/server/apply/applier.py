@@ -95,9 +95,11 @@ class Applier:
         store.applying = True
         for entry in entries:
             assert entry.index == self.index + 1, (entry.index, self.index)
-            proposal: Any = entry.local
+            local = entry.local
             # The member that proposed or received an entry has already decoded it.
-            if proposal is None or entry.type is not EntryType.NORMAL:
+            if isinstance(local, Proposal) and entry.type is EntryType.NORMAL:
+                proposal: Proposal | None = local
+            else:
                 proposal = self._read(entry, change_conf)
             if proposal is not None:
                 # Raft keeps the entry in memory for slow followers. They need its bytes, not the

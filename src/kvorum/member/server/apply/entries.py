@@ -26,7 +26,9 @@ from kvorum.member.server.consensus.applied import Applied
 from kvorum.member.server.consensus.proposer import CONF_CHANGE
 from kvorum.member.server.kv.operations import Steps
 from kvorum.member.server.kv.permissions import Permissions
+from kvorum.member.server.kv.puts import PlainPut
 from kvorum.member.server.kv.quota import LEASE_COST, Quota, put_cost, txn_cost
+from kvorum.member.server.kv.touches import NO_LEASE
 from kvorum.member.server.kv.txn import (
     Unfinished,
     check_put,
@@ -146,7 +148,7 @@ class StateMachine:
         if self.corrupt:
             raise errors.Corrupt
 
-    def _put(self, request: pb.PutRequest) -> bytes:
+    def _put(self, request: PlainPut | pb.PutRequest) -> bytes:
         if self.corrupt or self.no_space:
             raise errors.Corrupt if self.corrupt else errors.NoSpace
         # Like etcd, also apply the request that exceeds the quota, and raise the alarm afterwards.
@@ -154,9 +156,11 @@ class StateMachine:
         # on. The size of the database differs between members, so it must not decide what is
         # written.
         fits = self.quota.ample or self.quota.allows(put_cost(request))
-        # These need the previous value of the key. All other puts, which are nearly all, take the
-        # fast path below.
-        if request.prev_kv or request.ignore_value or request.ignore_lease:
+        body = b""
+        if isinstance(request, PlainPut):
+            self.store.put(request.key, request.value, NO_LEASE)
+        elif request.prev_kv or request.ignore_value or request.ignore_lease:
+            # These need the previous value of the key.
             check_put(self.store, request, self.lessor.has)
             before = self.store.rev
             write = self.store.write()
@@ -168,7 +172,6 @@ class StateMachine:
             if lease and not self.lessor.has(LeaseID(lease)):
                 raise errors.LeaseNotFound
             self.store.put(request.key, request.value, LeaseID(lease))
-            body = b""
         if not fits:
             raise errors.NoSpace
         return body

@@ -24,9 +24,9 @@ from kvorum.member.server.consensus.request import (
     decode_request,
     encode_for_log,
     encode_request,
-    is_plain_put,
     is_storable,
 )
+from kvorum.member.server.kv.puts import PlainPut
 from kvorum.member.server.kv.txn import Unfinished
 
 MAX_WAITING: Final = 100_000
@@ -161,23 +161,15 @@ class Proposer:
         self._bytes = 0
 
     def propose(
-        self,
-        kind: str,
-        request: Any,
-        caller: Caller,
-        received: bytes = b"",
-        *,
-        leaders_own: bool = False,
+        self, kind: str, request: Any, caller: Caller, *, leaders_own: bool = False
     ) -> None:
         """Encode a request, and add it to the next batch. Requests can only enter the log this way,
         so every request in it was encoded here.
 
         Args:
             kind: the name of the request's field in InternalRaftRequest, such as ``put``.
-            request: the message, or for a transaction, its steps.
+            request: the message, a `PlainPut`, or for a transaction, its steps.
             caller: receives the reply or the error, now or later.
-            received: for a put, the bytes from which it was decoded. They are reused if every
-                member is certain to decode them in the same way, which is almost always the case.
             leaders_own: if this member stops leading before Raft has received the request, the
                 request fails instead of being forwarded to the next leader.
         """
@@ -190,9 +182,9 @@ class Proposer:
         ):
             self._refuse(caller)
             return
-        # `request` explains why a client's bytes are not simply passed on.
-        if is_plain_put(received):
-            message = received
+        # The module `request` explains why a client's bytes are not simply passed on.
+        if isinstance(request, PlainPut):
+            message = request.encoded
         elif is_storable(request):
             message = encode_for_log(request)
         else:

@@ -13,6 +13,7 @@ None or false, and the general function is used.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
@@ -23,6 +24,7 @@ from kvorum.common.pb.wire import MORE14, delimited, int64_field, tag, varint
 from kvorum.common.types import ANONYMOUS, MemberID, Principal
 from kvorum.member.auth import check_known
 from kvorum.member.server.kv.operations import TXN, Steps, take_apart
+from kvorum.member.server.kv.puts import PlainPut, parse_put
 
 _FIELDS: Final = {
     field.name: field
@@ -38,7 +40,6 @@ _PLAIN_HEADS: Final = tuple(_HEADER_TAG + varint(1 + size) + b"\x08" for size in
 varint."""
 # Shorter entries cannot contain a request and a header.
 _LEAST: Final = 7
-_PUT_KEY: Final = TAGS["put"][0]
 
 MAX_PRINCIPALS: Final = 10_000
 """Number of principals that are cached in each direction: from the principal to the bytes that
@@ -72,11 +73,11 @@ class RequestIds:
         once for all of them."""
         self._count = count = (self._count + 1) & ((1 << 48) - 1)
         request_id = self._high | count
-        upper = request_id >> 14
-        if upper != self._upper:
-            self._upper = upper
-            self._upper_bytes = varint(upper)
-        return request_id, MORE14[request_id & 16383] + self._upper_bytes
+        # The count fits into a machine word, unlike most ids, so it is faster to calculate with.
+        if count >> 14 != self._upper:
+            self._upper = count >> 14
+            self._upper_bytes = varint(request_id >> 14)
+        return request_id, MORE14[count & 16383] + self._upper_bytes
 
 
 def encode_for_log(request: Message | Steps) -> bytes:
@@ -121,47 +122,12 @@ def _may_be_deep(steps: Steps) -> bool:
 _DEEP: Final = 30
 
 
-_KEY_TAG: Final = 0x0A
-_VALUE_TAG: Final = 0x12
-_ONE_BYTE: Final = 128
-"""Lengths below this are encoded in one byte."""
-
-
-def is_plain_put(message: bytes) -> bool:
-    """Whether a PutRequest consists of only a key and a value, so that it can enter the log exactly
-    as it was received::
-
-        0a length key 12 length value
-
-    If both lengths have their shortest form, and the value ends where the message ends, there is no
-    space for anything that only some parsers accept. This is true for nearly all puts with a key
-    below 128 bytes and a value below 16 KiB, and takes a tenth of the time of `encode_for_log`. If
-    the result is false, the put may still have this form.
-    """
-    size = len(message)
-    if size < 4 or message[0] != _KEY_TAG:
-        return False
-    at = message[1] + 2
-    if at >= _ONE_BYTE + 2 or at + 2 >= size or message[at] != _VALUE_TAG:
-        return False
-    length = message[at + 1]
-    if length < _ONE_BYTE:
-        return at + 2 + length == size
-    high = message[at + 2]
-    return 0 < high < _ONE_BYTE and at + 3 + (high << 7 | length & 127) == size
-
-
 def readable_by_all(data: bytes, request: Any) -> bytes:
     """Return the bytes of an entry that another member has proposed, in the form that
-    `encode_for_log` produces. Most entries already have this form."""
-    # Most entries are puts in the shortest form, which a few bytes are enough to recognize.
-    if data[0] == _PUT_KEY:
-        size, start = _length_at(data, 1)
-        end = start + size
-        if is_plain_put(data[start:end]) and (
-            _is_plain_header(data, end) or _principal_in(data, end) is not None
-        ):
-            return data
+    `encode_for_log` produces. ``request`` is the decoded request of the entry."""
+    # Only `decode_plain` returns these, and only if the header has the usual form, too.
+    if isinstance(request, PlainPut):
+        return data
     if isinstance(request, list) and _may_be_deep(request):
         return lenient.decode(pb.InternalRaftRequest, data).SerializeToString()
     return encode_for_log(parse_entry(data))
@@ -204,11 +170,9 @@ def _take_apart(message: bytes) -> Steps:
     return take_apart(pb.TxnRequest.FromString(message))
 
 
+_OWN_PARSERS: Final[dict[str, Callable[[bytes], Any]]] = {"put": parse_put, "txn": _take_apart}
 _PLAIN: Final = {
-    TAGS[name][0]: (
-        name,
-        _take_apart if name == "txn" else getattr(pb, field.message_type.name).FromString,
-    )
+    TAGS[name][0]: (name, _OWN_PARSERS.get(name) or getattr(pb, field.message_type.name).FromString)
     for name, field in _FIELDS.items()
     if len(TAGS[name]) == 1 and field.message_type is not None
 }

@@ -7,6 +7,7 @@ from typing import Final, Protocol
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.server.kv.operations import ELSE, END, PUT, TXN, Steps
+from kvorum.member.server.kv.puts import PlainPut
 
 DEFAULT_QUOTA: Final = 2 * 1024**3
 KEY_OVERHEAD: Final = 256
@@ -59,7 +60,7 @@ class Quota:
         return self.ample or cost == 0 or self._used() + cost < self.limit
 
 
-def put_cost(put: pb.PutRequest) -> int:
+def put_cost(put: PlainPut | pb.PutRequest) -> int:
     """Return the cost of a put, in bytes."""
     return KEY_OVERHEAD + len(put.key) + len(put.value)
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from kvorum.common.types import LeaseID
 from kvorum.member.server.kv.operations import DELETE, PUT, RANGE, TXN, Steps
+from kvorum.member.server.kv.puts import PlainPut
 
 Touch = tuple[bool, bytes, bytes, LeaseID]
 """``(writes, key, range_end, lease)``: a range of keys that is written, or only read. If there is a
@@ -31,12 +32,10 @@ def _of_range(request: Any) -> Iterable[Touch]:
 
 
 def _of_put(request: Any) -> Iterable[Touch]:
+    if isinstance(request, PlainPut):
+        return ((True, request.key, b"", NO_LEASE),)
     key, lease = request.key, request.lease
-    written = (True, key, b"", NO_LEASE)
-    # The fast path, for nearly all puts.
-    if not (lease or request.prev_kv):
-        return (written,)
-    touched = [written]
+    touched = [(True, key, b"", NO_LEASE)]
     if lease:
         # A user who attaches a key to a lease can let the lease expire, which deletes all its other
         # keys.
