@@ -11,7 +11,7 @@ from kvorum.common.errors import Code, EmptyKey
 from kvorum.common.h2.core import frames
 from kvorum.common.h2.core.frames import ConnectionFault, SettingsParameter
 from kvorum.common.h2.core.limits import Limits
-from kvorum.common.h2.server.call import Call, SampledCall
+from kvorum.common.h2.server.call import Call, ObservedCall
 from kvorum.common.h2.server.method import MAX_VERSIONS, Method, Tally
 
 NOW, HOLD, STREAM = "/t.S/Now", "/t.S/Hold", "/t.S/Stream"
@@ -317,14 +317,17 @@ def test_a_watched_method_learns_of_each_end() -> None:
     assert ended == [NOW, HOLD, STREAM]
 
 
-def test_a_sampled_call_is_answered_like_the_others_between() -> None:
+@pytest.mark.parametrize("short", [True, False])
+def test_a_sampled_call_is_answered_like_the_others_between(short: bool) -> None:
     wire = Wire()
+    assert wire.conn.short
+    wire.conn.short = short
     seen: list[tuple[int, bytes, int, int, int]] = []
 
-    def note(call: SampledCall) -> None:
+    def note(call: ObservedCall) -> None:
         seen.append((call.sid, call.asked, call.received, call.sent, call.code))
 
-    def sample(call: Call, tally: Tally) -> Callable[[SampledCall], None]:
+    def sample(call: Call, tally: Tally) -> Callable[[ObservedCall], None]:
         tally.due = tally.started + 2  # every other one
         return note
 

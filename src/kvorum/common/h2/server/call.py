@@ -87,8 +87,7 @@ class Call(Stream):
     disconnected, or when the deadline has passed.
 
     ``principal`` is the user whose permissions apply to the call, and is set by the authentication
-    check. ``code`` is the status of a completed call. Calls that used the fast path of ``reply`` do
-    not have it.
+    check. ``code`` is the status of a completed call, and is guaranteed only for an `ObservedCall`.
     """
 
     def __init__(self, conn: ServerConnection, sid: int, head: RequestHead, method: Method) -> None:
@@ -163,17 +162,20 @@ class Call(Stream):
         if self._done:
             return
         try:
-            self._reply(message)
+            if not self._reply_at_once(message):
+                self.send(message)
+                self.finish()
         except Exception as error:
             self._server.broken(self, error)
 
-    def _reply(self, message: bytes) -> None:
+    def _reply_at_once(self, message: bytes) -> bool:
+        """Queue the headers, the message and the status in one step, and end the call. Return False
+        and do nothing if the message does not fit into one frame now, or if this is not the simple
+        case of one complete request and one response."""
         conn = self._server
         size = len(message)
         framed = size + 5
         if (
-            # The conditions of ``Stream.write_message``, and those of the simple case: one complete
-            # request, and one response.
             framed > conn.room
             or framed > conn.peer_frame
             or framed > conn.peer_window + self.delta
@@ -181,11 +183,7 @@ class Call(Stream):
             or self._inbox is not None
             or not self.peer_done
         ):
-            # The message is too large for one frame now, or this is not the simple case. The
-            # general path does the same in three steps.
-            self.send(message)
-            self.finish()
-            return
+            return False
         self._done = True
         conn.room -= framed
         sid = self.sid
@@ -204,6 +202,7 @@ class Call(Stream):
         )
         if conn.asleep:
             conn.wake()
+        return True
 
     @property
     def takes_parts(self) -> bool:
@@ -283,7 +282,7 @@ class Call(Stream):
 
     def _record_end(self, code: int) -> None:
         """Count the call by its status, and release its deadline and received data. This runs
-        whenever a call ends, except in the fast path of ``_reply``."""
+        whenever a call ends, except in ``_reply_at_once``."""
         self._done = True
         self.code = code
         self.awaits_message = False
@@ -338,6 +337,13 @@ class Call(Stream):
             self._server.handler_failed(self, error)
 
     # --- receiving ------------------------------------------------------------------------------
+
+    def receive_whole(self, message: bytes) -> None:
+        """Run a unary call whose message arrived in one frame, uncompressed."""
+        self.awaits_message = False
+        self.peer_done = True
+        self.method.received += 1
+        self._server.run_unary(self, message)
 
     def feed(self, data: bytes, end: bool) -> None:
         if self._done:
@@ -412,51 +418,50 @@ class Call(Stream):
             self._server.run_unary(self, request)
 
 
-class WatchedCall(Call):
-    """A call of a method with a ``watch`` function, which is called for each call. The function
-    that it returns is called when the call ends. ``answer`` is the response message of a unary
-    call."""
+class ObservedCall(Call):
+    """A call that is reported to its method's ``watch`` function, to its ``sample`` function, or to
+    both. It takes the same path as any other call, so that it is representative.
+
+    ``messages`` were received, with a total of ``received`` bytes. ``asked`` is the start of the
+    first message. ``sent`` is the size of the responses in bytes, and ``answer`` is the response
+    message of a unary call.
+    """
 
     def __init__(self, conn: ServerConnection, sid: int, head: RequestHead, method: Method) -> None:
         super().__init__(conn, sid, head, method)
-        self.answer = b""
-        watch = method.watch
+        self.asked = self.answer = b""
+        self.messages = self.received = self.sent = 0
+        watch, sample, tally = method.watch, method.sample, head.tally
         self._tell_end = None if watch is None else watch(self)
+        is_due = tally.started == tally.due
+        self._tell_sample = sample(self, tally) if sample is not None and is_due else None
 
-    @property
-    def takes_parts(self) -> bool:
-        return False  # ``answer`` must be one piece
+    def receive_whole(self, message: bytes) -> None:
+        self._count(message)
+        super().receive_whole(message)
 
-    def reply(self, message: bytes) -> None:
-        # Do not use the fast path of ``Call.reply``, because it skips ``_record_end``, which calls
-        # the watch function.
+    def _message(self, message: bytes) -> None:
+        self._count(message)
+        super()._message(message)
+
+    def _count(self, message: bytes) -> None:
+        if not self.messages:
+            self.asked = message[:MAX_ASKED]
+        self.messages += 1
+        self.received += len(message)
+
+    def _reply_at_once(self, message: bytes) -> bool:
         self.answer = message
-        self.send(message)
-        self.finish()
-
-    def _record_end(self, code: int) -> None:
-        super()._record_end(code)
-        if self._tell_end is not None:
-            self._tell(self._tell_end)
-
-
-class SampledCall(WatchedCall):
-    """A call with details for its method's ``sample`` function. ``messages`` were received, with a
-    total of ``received`` bytes. ``asked`` is the start of the first message. ``sent`` is the size
-    of the responses in bytes."""
-
-    def __init__(self, conn: ServerConnection, sid: int, head: RequestHead, method: Method) -> None:
-        super().__init__(conn, sid, head, method)
-        assert method.sample is not None
-        self.asked = b""
-        self.messages = 0
-        self.received = 0
-        self.sent = 0
-        self._tell_sample = method.sample(self, head.tally)
+        if not super()._reply_at_once(message):
+            return False
+        self.sent += len(message)
+        self.code = 0
+        self._tell_observers()
+        return True
 
     @property
     def takes_parts(self) -> bool:
-        return self.method.watch is None
+        return self.method.watch is None  # otherwise, ``answer`` must be one piece
 
     def reply_parts(self, parts: list[bytes]) -> None:
         if not self._done:
@@ -468,13 +473,12 @@ class SampledCall(WatchedCall):
             self.sent += len(message)
         super().send(message)
 
-    def _message(self, message: bytes) -> None:
-        if not self.messages:
-            self.asked = message[:MAX_ASKED]
-        self.messages += 1
-        self.received += len(message)
-        super()._message(message)
-
     def _record_end(self, code: int) -> None:
         super()._record_end(code)
-        self._tell(self._tell_sample, self)
+        self._tell_observers()
+
+    def _tell_observers(self) -> None:
+        if self._tell_end is not None:
+            self._tell(self._tell_end)
+        if self._tell_sample is not None:
+            self._tell(self._tell_sample, self)

@@ -39,7 +39,7 @@ from kvorum.common.h2.core.limits import (
 )
 from kvorum.common.h2.core.message import PREFIX_SIZE
 from kvorum.common.h2.core.stream import Stream
-from kvorum.common.h2.server.call import Call, SampledCall, WatchedCall
+from kvorum.common.h2.server.call import Call, ObservedCall
 from kvorum.common.h2.server.exchange import Exchange
 from kvorum.common.h2.server.heads import RequestHead, check_trailers
 from kvorum.common.h2.server.http import UNKNOWN_END, HttpRequest, OtherEnd
@@ -150,16 +150,13 @@ class ServerConnection(Endpoint):
                 ):
                     # Headers are checked when they are first received.
                     head = heads.get(data[body:stop]) or self._learn_short(sid, data[body:stop])
-                    method, tally = head.short_method, head.tally
+                    method = head.short_method
                     pos = stop
-                    if method is None or tally.started == tally.due:
+                    if method is None:
                         self._open_slow(sid, head)
                         continue
                     self.last_sid = sid
-                    tally.started += 1
-                    streams[sid] = call = Call(self, sid, head, method)
-                    if head.timeout is not None:
-                        self.service.deadlines.add(call, self.arrived, head.timeout)
+                    self._start_call(sid, head, method)
                     done_some = False  # its message is next, and belongs to the same call
                     continue
                 if kind == DATA and flags == END_STREAM and 5 <= size <= max_size:
@@ -170,7 +167,8 @@ class ServerConnection(Endpoint):
                         and _unpack_prefix(data, body) == (0, size - 5)
                         and (stream.expected is None or stream.expected == size)
                     ):
-                        self._run_whole(cast(Call, stream), data[body + 5 : stop])
+                        self.recv_left -= size
+                        cast(Call, stream).receive_whole(data[body + PREFIX_SIZE : stop])
                         pos = stop
                         continue
             if self.closed:
@@ -183,14 +181,6 @@ class ServerConnection(Endpoint):
                 # CONTINUATION frames follow, which only the general path supports.
                 short_end = 0
         return pos
-
-    def _run_whole(self, call: Call, message: bytes) -> None:
-        """Run a unary call whose message arrived in one frame, uncompressed."""
-        self.recv_left -= len(message) + PREFIX_SIZE
-        call.awaits_message = False
-        call.peer_done = True
-        call.method.received += 1
-        self.run_unary(call, message)
 
     def must_stop(self) -> bool:
         """Whether to leave the rest of the input for a later turn, because the connection's time is
@@ -344,17 +334,23 @@ class ServerConnection(Endpoint):
             exchange.peer_done = True
             exchange.feed(b"", True)
 
-    def _open_call(self, sid: int, head: RequestHead, method: Method, end: bool) -> None:
-        sampled = head.tally.started == head.tally.due
-        kind = SampledCall if sampled else Call if method.watch is None else WatchedCall
-        call = kind(self, sid, head, method)
-        # In the short path, a sampled call would not see its message.
-        call.awaits_message = not (method.streaming or end or sampled)
-        call.peer_done = end
+    def _start_call(self, sid: int, head: RequestHead, method: Method) -> Call:
+        """Create a call, count it, and start its deadline."""
+        tally = head.tally
+        if tally.started == tally.due or method.watch is not None:
+            call: Call = ObservedCall(self, sid, head, method)
+        else:
+            call = Call(self, sid, head, method)
+        tally.started += 1
         self.streams[sid] = call
-        head.tally.started += 1
         if head.timeout is not None:
             self.service.deadlines.add(call, self.arrived, head.timeout)
+        return call
+
+    def _open_call(self, sid: int, head: RequestHead, method: Method, end: bool) -> None:
+        call = self._start_call(sid, head, method)
+        call.awaits_message = not (method.streaming or end)
+        call.peer_done = end
         if method.streaming:
             try:
                 method.handler(call)

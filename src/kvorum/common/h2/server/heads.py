@@ -77,7 +77,7 @@ class RequestHead:
 
     ``method`` is set for a gRPC call, ``refusal`` for one that is rejected, and neither for plain
     HTTP. ``short_method`` is the method if its calls may use the short path (see ``connection``),
-    which means that it is unary and not watched. ``timeout`` is in seconds. ``tally`` counts the
+    which means that it is unary. ``timeout`` is in seconds. ``tally`` counts the
     calls with these headers. ``token`` is the client's authentication token, or None.
     """
 
@@ -183,7 +183,7 @@ def build_head(
         head.token = _token(head)
         version = head.get(_CLIENT_VERSION).decode("utf-8", "replace")
         head.tally = head.method.tally(version or "unknown")
-        if not head.method.streaming and head.method.watch is None:
+        if not head.method.streaming:
             head.short_method = head.method
     return head
 

@@ -77,7 +77,7 @@ class LocalCall(Call):
         self.on_resumed: Callable[[], None] | None = None
         self.stop_timer: Callable[[], None] | None = None
         """Cancels the timer for the call's deadline, if it has one."""
-        # The same attributes as in `SampledCall`.
+        # The same attributes as in `ObservedCall`.
         self.asked = b""
         self.messages = self.received = self.sent = 0
         watch, sample, tally = self.method.watch, self.method.sample, head.tally

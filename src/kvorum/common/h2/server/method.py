@@ -39,13 +39,12 @@ class Method:
     do not need a lookup.
 
     ``watch`` is optional. It is called for each call that starts, and returns a function that is
-    called when the call has ended. Set it before the first call, because cached request heads
-    record whether there is one: watched calls do not use the short path (see ``connection``).
+    called when the call has ended.
 
     ``sample`` is also optional, and is called in the same way, but only for calls that are due. It
     also receives their `Tally`, in which it sets the next call to sample. So other calls have no
-    overhead. The function that it returns is called with a ``SampledCall``, which has more details
-    than a watched call. Set this before the first call, too.
+    overhead. The function that it returns is called with the ``ObservedCall``. Set ``sample``
+    before the first call.
     """
 
     def __init__(self, handler: Callable[..., Any], streaming: bool = False) -> None:
