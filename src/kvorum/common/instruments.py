@@ -63,10 +63,7 @@ class Histogram:
         self.sum = 0.0
         self._find(0.0)
 
-    def observe(self, value: float) -> None:
-        self.observe_n(value, 1)
-
-    def observe_n(self, value: float, n: int) -> None:
+    def observe(self, value: float, n: int = 1) -> None:
         """Count `n` observations of the same value, for example for the requests in a batch."""
         # Most requests take about as long as the previous one, so try the last bucket first.
         if not self._low < value <= self._high:

@@ -13,11 +13,12 @@ from kvorum.member.wal.errors import CorruptLog, CRCMismatch, UnexpectedEOF
 from kvorum.member.wal.record import (
     FRAME_HEAD,
     RecordType,
+    long_checksum,
     looks_torn,
     own_length,
     parse_record,
 )
-from kvorum.member.wal.shapes import ENDLESS, LAST, PAIRS, ReadShapes
+from kvorum.member.wal.shapes import ENDLESS, ReadShapes
 
 READ_BUFFER: Final = 1 << 20
 """The number of bytes to read from a segment at a time."""
@@ -134,7 +135,7 @@ class Decoder:
             crc = extend(self.crc, data)
             # The checksum, and everything between it and the data, in the encoding that etcd and
             # Kvorum use.
-            stored = PAIRS[crc & 0x3FFF] + PAIRS[crc >> 14 & 0x3FFF] + LAST[crc >> 28] + middle
+            stored = long_checksum(crc) + middle
             # One comparison checks the type, the checksum and the length of the data.
             kind = _USUAL.get(body[:3])
             if kind is not None and body[3:start] == stored:

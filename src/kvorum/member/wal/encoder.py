@@ -16,8 +16,8 @@ from google_crc32c import extend
 from kvorum.member.raft import codec
 from kvorum.member.raft.types import EMPTY_HARD_STATE, Entry, HardState
 from kvorum.member.wal.names import SegmentName
-from kvorum.member.wal.record import RecordType, encode_frame
-from kvorum.member.wal.shapes import FIVE_BYTES, LAST, PAIRS, WriteShapes
+from kvorum.member.wal.record import RecordType, encode_frame, long_checksum
+from kvorum.member.wal.shapes import FIVE_BYTES, WriteShapes
 from kvorum.member.wal.snapshot import SnapshotRecord
 
 SEGMENT_SIZE: Final = 64_000_000
@@ -174,25 +174,19 @@ class Encoder:
         joined only when they are written. Joining them here would copy the data once more.
         """
         # Local variables are faster than attributes.
-        add = chunks.extend
-        encode = codec.encode_entry
-        shapes = _shapes
         crc = self.crc
         offset = self.offset
         for entry in entries:
-            data = encode(entry)
+            data = codec.encode_entry(entry)
             crc = extend(crc, data)
-            # For fifteen out of sixteen checksums, everything except the data comes from tables.
+            # For fifteen out of sixteen checksums, the bytes around them come from a table.
             if crc >= FIVE_BYTES:
-                head, middle, padding, size = shapes[len(data)]
-                high = LAST[crc >> 28]
-                add((head, PAIRS[crc & 0x3FFF], PAIRS[crc >> 14 & 0x3FFF], high, middle, data))
-                if padding:
-                    add((padding,))
+                head, middle, padding, size = _shapes[len(data)]
+                chunks += (head, long_checksum(crc), middle, data, padding)
                 offset += size
             else:
                 frame = encode_frame(RecordType.ENTRY, crc, data)
-                add((frame,))
+                chunks.append(frame)
                 offset += len(frame)
         self.crc = crc
         self.offset = offset

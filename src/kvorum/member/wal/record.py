@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from enum import IntEnum
+from struct import Struct
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -62,6 +63,16 @@ def split_length_word(word: int) -> tuple[int, int]:
     # The lower bits of the top byte are meaningful only if its highest bit is set.
     padding = word >> _LENGTH_BITS & 7 if word >> 63 else 0
     return word & _LENGTH_MASK, padding
+
+
+_pack_five_bytes: Final = Struct("<IB").pack
+
+
+def long_checksum(crc: int) -> bytes:
+    """Encode a checksum as a varint of five bytes, which is its shortest form if it is at least
+    2**28. Checksums are random, so looking up their parts in tables would miss the CPU's caches."""
+    groups = crc & 0x7F | crc << 1 & 0x7F00 | crc << 2 & 0x7F0000 | crc << 3 & 0x7F000000
+    return _pack_five_bytes(groups | 0x80808080, crc >> 28)
 
 
 def encode_frame(kind: RecordType, crc: int, data: bytes | None) -> bytes:

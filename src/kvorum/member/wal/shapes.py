@@ -9,18 +9,11 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvorum.common.varints import LOW14
 from kvorum.member.raft.wire import varint
 from kvorum.member.wal.record import FRAME_HEAD, length_word, split_length_word
 
 FIVE_BYTES: Final = 1 << 28
 """The smallest checksum whose varint takes five bytes."""
-
-PAIRS: Final = LOW14
-"""The two bytes of a checksum's varint that encode 14 bits, indexed by these bits."""
-
-LAST: Final = tuple(bytes((i,)) for i in range(16))
-"""The fifth and last byte of a checksum's varint, indexed by the highest 4 of its 32 bits."""
 
 ENDLESS: Final = 1 << 62
 """The value of ``total`` for an invalid length word."""

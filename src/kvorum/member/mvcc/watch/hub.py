@@ -146,9 +146,12 @@ class WatchHub:
 
     def _publish(self, changes: Sequence[Change], last: Revision) -> None:
         """Send ``changes`` to the synced watchers, and set aside those whose sink is full."""
+        spots = self._synced.match(changes)
+        if not spots:
+            return
         batch = self._batch(changes, last, self._previous, self._header)
         refused: list[tuple[Watcher, int]] = []
-        for spot in self._synced.match(changes):
+        for spot in spots:
             places = spot.pending
             spot.pending = []
             # Use a copy, here and in `_deliver`, because a send may close streams and remove their

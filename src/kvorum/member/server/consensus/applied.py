@@ -61,7 +61,10 @@ class Applied:
         # Few subscribers need more than requests on keys. They are called only for the batches that
         # concern them, so that they do not slow down puts.
         self.news = bool(
-            self.members or self.terms or self.version_changed or self.counts.keys() - _ON_KEYS
+            self.members
+            or self.terms
+            or self.version_changed
+            or not _ON_KEYS.issuperset(self.counts)
         )
 
 

@@ -44,7 +44,7 @@ class WriteRecorder:
     def _begin(self, *, is_new: bool) -> None:
         self._first = self._newest + 1
         self._new = is_new
-        self._numbers = array("H")
+        self._numbers: list[int] = []
         self._writers = [("", "")]  # that of _UNKNOWN
         self._users: dict[str, dict[str, int]] = {}
         """The numbers by user, then by address including the port."""
@@ -58,7 +58,7 @@ class WriteRecorder:
 
     def _end(self, *, is_new: bool) -> None:
         if self._numbers:
-            numbers = self._numbers.tobytes()
+            numbers = array("H", self._numbers).tobytes()
             self._pieces.append((self._first, self._time, self._new, numbers, self._writers))
         self._begin(is_new=is_new)
 

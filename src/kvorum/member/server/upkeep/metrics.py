@@ -60,7 +60,7 @@ class BatchMetrics:
         total = sum(counts.values())
         for outcome, count in counts.items():
             histogram = self._applied.get(outcome) or self._histogram(outcome)
-            histogram.observe_n(seconds / total, count)
+            histogram.observe(seconds / total, count)
         # etcd warns about each slow request. Here, the average of the batch decides.
         if total and seconds / total > self._slow_after:
             self._slow.value += total

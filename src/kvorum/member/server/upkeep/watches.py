@@ -69,6 +69,6 @@ class TimedWatches:
     def _observe(self, seconds: float, before: tuple[int, int]) -> None:
         responses = self._hub.sent_total - before[0]
         if responses:
-            self._response.observe_n(seconds / responses, responses)
+            self._response.observe(seconds / responses, responses)
             events = self._hub.event_total - before[1]
-            self._event.observe_n(seconds / events, responses)
+            self._event.observe(seconds / events, responses)
