@@ -51,3 +51,19 @@ def test_invalid_limits(db: Client) -> None:
         RateLimiter(db, "a", limit=0, per=1)
     with pytest.raises(ValueError, match="per must be above 0"):
         RateLimiter(db, "a", limit=1, per=0)
+
+
+@pytest.mark.parametrize(("before", "after", "allowed"), [(3, 5, 2), (10, 3, 0), (10, 4, 1)])
+def test_a_new_limit(db: Client, name: str, before: int, after: int, allowed: int) -> None:
+    for limit in [before] * 3 + [after] * allowed:
+        RateLimiter(db, name, limit, per=3600).wait(timeout=0)
+    with pytest.raises(Busy):
+        RateLimiter(db, name, after, per=3600).wait(timeout=0)
+
+
+def test_the_wrong_kind_of_client(db: Client) -> None:
+    with pytest.raises(TypeError, match=r"requires a kvorum\.AsyncClient, not Client"):
+        AsyncCounter(db, "a")  # type: ignore[arg-type]
+    for wrong in (AsyncClient("127.0.0.1:1"), "127.0.0.1:1"):
+        with pytest.raises(TypeError, match=r"requires a kvorum\.Client, not"):
+            Counter(wrong, "a")  # type: ignore[arg-type]

@@ -83,3 +83,12 @@ async def test_a_spare_worker_takes_over(store: Member, name: str) -> None:
             task = asyncio.create_task(spare())
             await waits.wait()
         assert await task == [0]
+
+
+def test_workers_must_agree_on_the_count(db: Client, name: str) -> None:
+    with Partitions(db, name, 4).join() as share:
+        with pytest.raises(ValueError, match="uses count=4, not 8"):
+            Partitions(db, name, 8).join().__enter__()
+        assert settled([share]) == [set(range(4))]
+    with Partitions(db, name, 8).join() as share:
+        assert settled([share]) == [set(range(8))]

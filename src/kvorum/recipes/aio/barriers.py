@@ -20,7 +20,7 @@ from kvorum.client import (
     Put,
 )
 from kvorum.client.arguments import label, whole
-from kvorum.recipes.aio.waiting import Waiting
+from kvorum.recipes.aio.waiting import Waiting, checked
 
 _MOST_PARTIES: Final = 128
 """A single transaction releases all parties. This is etcd's default for --max-txn-ops."""
@@ -52,7 +52,7 @@ class AsyncBarrier:
     def __init__(self, db: AsyncClient[Any], name: str, parties: int) -> None:
         if not 1 <= whole("parties", parties) <= _MOST_PARTIES:
             raise ValueError(f"parties must be 1 to {_MOST_PARTIES}, not {parties}")
-        self._db = db
+        self._db = checked(db)
         self._name = label("name", name)
         self._parties = parties
 

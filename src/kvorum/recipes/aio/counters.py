@@ -7,7 +7,7 @@ from typing import Any
 
 from kvorum.client import AsyncClient, Committed, Get, Key, Put
 from kvorum.client.arguments import LOWEST, label, whole
-from kvorum.recipes.aio.waiting import Waiting
+from kvorum.recipes.aio.waiting import Waiting, checked
 
 
 class AsyncCounter:
@@ -26,7 +26,7 @@ class AsyncCounter:
     """
 
     def __init__(self, db: AsyncClient[Any], name: str) -> None:
-        self._db = db
+        self._db = checked(db)
         self._what = f"the counter {label('name', name)!r}"
         self._value = Key(f"{name}/value")
         self._writer = f"{name}/writer"

@@ -9,7 +9,7 @@ from typing import Any
 
 from kvorum.client import AsyncClient, Compacted, Get, Lease, Lost
 from kvorum.client.arguments import label, whole
-from kvorum.recipes.aio.waiting import Waiting
+from kvorum.recipes.aio.waiting import Waiting, checked
 from kvorum.recipes.places import Place
 
 
@@ -32,7 +32,7 @@ class AsyncSemaphore:
     """
 
     def __init__(self, db: AsyncClient[Any], name: str, places: int) -> None:
-        self._db = db
+        self._db = checked(db)
         self._name = label("name", name)
         self._places = whole("places", places, 1)
 
@@ -79,7 +79,7 @@ class AsyncReadWriteLock:
     """
 
     def __init__(self, db: AsyncClient[Any], name: str) -> None:
-        self._db = db
+        self._db = checked(db)
         self._name = label("name", name)
 
     def read(

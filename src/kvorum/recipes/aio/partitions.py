@@ -21,7 +21,7 @@ from kvorum.client import (
     Put,
 )
 from kvorum.client.arguments import label, whole
-from kvorum.recipes.aio.waiting import Waiting
+from kvorum.recipes.aio.waiting import Waiting, checked
 from kvorum.recipes.places import Partition
 
 _MOST_PARTITIONS: Final = 1024
@@ -50,7 +50,7 @@ class AsyncPartitions:
     """
 
     def __init__(self, db: AsyncClient[Any], name: str, count: int) -> None:
-        self._db = db
+        self._db = checked(db)
         self._name = label("name", name)
         self._count = whole("count", count, 1, _MOST_PARTITIONS)
 
@@ -68,11 +68,23 @@ class AsyncPartitions:
         During an outage, this waits for up to `timeout` seconds; by default, indefinitely. If no
         server can be reached for `ttl` seconds during the block, the partitions are lost: `on_lost`
         is called, and the end of the block raises Lost. Join again to continue.
+
+        Raises ValueError if a running worker uses a different `count`.
         """
         waiting = Waiting(self._db, f"a share of {self._name!r}", timeout)
 
         async def enroll(lease: Lease) -> AsyncShare:
-            await waiting.enroll(f"{self._name}/workers/{lease.id:x}", lease)
+            prefix = f"{self._name}/workers/"
+            await waiting.enroll(f"{prefix}{lease.id:x}", lease, str(self._count))
+            workers = (await waiting.commit(Get(prefix=prefix))).found.values()
+            for worker in sorted(workers, key=lambda entry: entry.create_revision):
+                if worker.lease == lease.id:
+                    break  # later workers check for themselves
+                if worker.text != str(self._count):
+                    raise ValueError(
+                        f"a running worker of {self._name!r} uses count={worker.text}, not"
+                        f" {self._count}: stop all workers before you change the count"
+                    )
             return AsyncShare(self._db, self._name, self._count, lease)
 
         async with waiting.holding(enroll, ttl, on_lost) as share:
@@ -131,6 +143,8 @@ class AsyncShare:
         """Return how many partitions this worker should have. The oldest workers get the
         remainder. Raises Lost if it is no longer one of the workers."""
         workers = [e for key, e in seen.found.items() if key.startswith(f"{self._name}/workers/")]
+        # A worker with a different count is about to be rejected.
+        workers = [entry for entry in workers if entry.text == str(self._count)]
         leases = [entry.lease for entry in sorted(workers, key=lambda e: e.create_revision)]
         if not self._lease.held or self._lease.id not in leases:
             self._keep({})

@@ -12,7 +12,7 @@ from kvorum.client import AsyncClient, Compacted, Delete, Entry, Get, Key, Lease
 from kvorum.client.arguments import label
 from kvorum.client.data import V
 from kvorum.client.plans.keys import TOO_MANY
-from kvorum.recipes.aio.waiting import Waiting
+from kvorum.recipes.aio.waiting import Waiting, checked
 from kvorum.recipes.places import Job
 
 _SPARE: Final = 8
@@ -50,7 +50,7 @@ class AsyncQueue(Generic[V]):
     """
 
     def __init__(self, db: AsyncClient[V], name: str) -> None:
-        self._db = db
+        self._db = checked(db)
         self._name = label("name", name)
         self._what = f"the queue {name!r}"
 

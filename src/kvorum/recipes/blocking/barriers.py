@@ -21,7 +21,7 @@ from kvorum.client import (
     Put,
 )
 from kvorum.client.arguments import label, whole
-from kvorum.recipes.blocking.waiting import Waiting
+from kvorum.recipes.blocking.waiting import Waiting, checked
 
 _MOST_PARTIES: Final = 128
 """A single transaction releases all parties. This is etcd's default for --max-txn-ops."""
@@ -53,7 +53,7 @@ class Barrier:
     def __init__(self, db: Client[Any], name: str, parties: int) -> None:
         if not 1 <= whole("parties", parties) <= _MOST_PARTIES:
             raise ValueError(f"parties must be 1 to {_MOST_PARTIES}, not {parties}")
-        self._db = db
+        self._db = checked(db)
         self._name = label("name", name)
         self._parties = parties
 

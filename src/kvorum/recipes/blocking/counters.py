@@ -8,7 +8,7 @@ from typing import Any
 
 from kvorum.client import Client, Committed, Get, Key, Put
 from kvorum.client.arguments import LOWEST, label, whole
-from kvorum.recipes.blocking.waiting import Waiting
+from kvorum.recipes.blocking.waiting import Waiting, checked
 
 
 class Counter:
@@ -27,7 +27,7 @@ class Counter:
     """
 
     def __init__(self, db: Client[Any], name: str) -> None:
-        self._db = db
+        self._db = checked(db)
         self._what = f"the counter {label('name', name)!r}"
         self._value = Key(f"{name}/value")
         self._writer = f"{name}/writer"

@@ -9,7 +9,7 @@ from typing import Any
 
 from kvorum.client import Client, Get, Key, Lost, OutcomeUnknown, Put, Unavailable
 from kvorum.client.arguments import label, seconds, whole
-from kvorum.recipes.blocking.waiting import Waiting
+from kvorum.recipes.blocking.waiting import Waiting, checked
 
 
 class RateLimiter:
@@ -25,14 +25,15 @@ class RateLimiter:
     counts from the moment when its request is sent, so a slow response shortens the gap to later
     calls. If a response is lost, that attempt may count without being used.
 
-    All programs must use the same `limit` and `per`. The hosts' clocks must agree, because a clock
+    Each program applies its own `limit` to the calls of all programs, so you can change it at any
+    time. All programs must use the same `per`. The hosts' clocks must agree, because a clock
     that is a second off can shorten the period by a second. Each call needs three requests and
     leaves a key for `per` seconds, so the limiter is made for up to a few hundred calls per second.
     Do not create other keys that start with ``name + "/"``.
     """
 
     def __init__(self, db: Client[Any], name: str, limit: int, *, per: float) -> None:
-        self._db = db
+        self._db = checked(db)
         self._name = label("name", name)
         self._limit = whole("limit", limit, 1)
         self._per = seconds("per", per, some=True)
@@ -44,15 +45,15 @@ class RateLimiter:
         default, this waits indefinitely; 0 checks once.
         """
         waiting = Waiting(self._db, f"the rate limit {self._name!r}", timeout)
-        # A ring of ``limit`` slots has the times of the latest calls. This points to the oldest.
+        # Calls are numbered, and each has a key with its time. This has the next number.
         pointer = Key(f"{self._name}/next")
         ttl = ceil(self._per)
         while True:
             seen = (waiting.commit(Get(pointer))).found.get(pointer)
             number = int(seen.value) if seen else 0
-            slot = f"{self._name}/calls/{number}"
+            slot = f"{self._name}/calls/{number - self._limit}"
             unchanged = seen or pointer.missing
-            # If another program has just used this slot, it is no longer the oldest.
+            # This call is allowed if the one ``limit`` calls ago is old enough, or does not exist.
             read = waiting.commit(Get(slot), when=unchanged)
             oldest = read.found.get(slot)
             now = time()
@@ -62,8 +63,8 @@ class RateLimiter:
                 continue
             try:
                 if read and waiting.db.commit(
-                    Put(slot, repr(now), ttl=ttl),
-                    Put(pointer, str((number + 1) % self._limit), ttl=ttl),
+                    Put(f"{self._name}/calls/{number}", repr(now), ttl=ttl),
+                    Put(pointer, str(number + 1), ttl=ttl),
                     when=unchanged,
                 ):
                     return

@@ -10,7 +10,7 @@ from typing import Any
 
 from kvorum.client import Client, Compacted, Get, Lease, Lost
 from kvorum.client.arguments import label, whole
-from kvorum.recipes.blocking.waiting import Waiting
+from kvorum.recipes.blocking.waiting import Waiting, checked
 from kvorum.recipes.places import Place
 
 
@@ -33,7 +33,7 @@ class Semaphore:
     """
 
     def __init__(self, db: Client[Any], name: str, places: int) -> None:
-        self._db = db
+        self._db = checked(db)
         self._name = label("name", name)
         self._places = whole("places", places, 1)
 
@@ -80,7 +80,7 @@ class ReadWriteLock:
     """
 
     def __init__(self, db: Client[Any], name: str) -> None:
-        self._db = db
+        self._db = checked(db)
         self._name = label("name", name)
 
     def read(

@@ -13,7 +13,7 @@ from kvorum.client import Client, Compacted, Delete, Entry, Get, Key, Lease, Los
 from kvorum.client.arguments import label
 from kvorum.client.data import V
 from kvorum.client.plans.keys import TOO_MANY
-from kvorum.recipes.blocking.waiting import Waiting
+from kvorum.recipes.blocking.waiting import Waiting, checked
 from kvorum.recipes.places import Job
 
 _SPARE: Final = 8
@@ -51,7 +51,7 @@ class Queue(Generic[V]):
     """
 
     def __init__(self, db: Client[V], name: str) -> None:
-        self._db = db
+        self._db = checked(db)
         self._name = label("name", name)
         self._what = f"the queue {name!r}"
 

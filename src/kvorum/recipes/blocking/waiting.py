@@ -45,6 +45,13 @@ _LONGEST_BACKOFF: Final = 0.2
 """Seconds to wait after a conflict, at most."""
 
 
+def checked(db: Client[T]) -> Client[T]:
+    """Return a recipe's client. Raises TypeError for anything else, including the other form."""
+    if not isinstance(db, Client):
+        raise TypeError(f"this recipe requires a kvorum.Client, not {type(db).__name__}")
+    return db
+
+
 class Waiting:
     """One call of a recipe, which waits for up to ``timeout`` seconds, and only while its lease, if
     it has one, is held. ``what`` names the recipe in errors and logs."""
@@ -139,9 +146,9 @@ class Waiting:
             partial(self.db.commit, *steps, when=when, otherwise=otherwise, retry=True)
         )
 
-    def enroll(self, key: str, lease: Lease) -> None:
-        """Create an empty key that belongs to the lease, and is written only once."""
-        self.commit(Put(key, "", lease=lease), when=Key(key).missing)
+    def enroll(self, key: str, lease: Lease, value: str = "") -> None:
+        """Create a key that belongs to the lease, and is written only once."""
+        self.commit(Put(key, value, lease=lease), when=Key(key).missing)
 
     def once(
         self, steps: list[Put], *, seen: Committed, fence: str, scope: str, when: list[Guard]
