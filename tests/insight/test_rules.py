@@ -285,7 +285,7 @@ def test_the_certificate_that_ends_next() -> None:
     [later] = found("certificate-later", *members)
     assert later.since == NOW + 64 * DAY
     assert later.figures.startswith("Replace the file")
-    members[2].launch.has_tokens = True
+    members[2].certificates[0].renews = True
     assert found("certificate-later", *members)[0].figures.startswith("The member will renew it")
     assert "will expire" in "".join(lines(look(*members)))
     assert "will expire" not in "".join(lines(look(*members[1:], silent("n1"))))

@@ -69,8 +69,18 @@ class DiskFacts:
         before, certificate = self._read.get((use, file), ((), None))
         if present != before:
             certificate = _read_certificate(use, file)
+            if certificate is not None:
+                certificate.renews = _is_renewed(file, self._config.data_dir)
             self._read[use, file] = present, certificate
         return certificate
+
+
+def _is_renewed(file: str, data_dir: str) -> bool:
+    """Whether this is the certificate that a member of ``kvorum up`` or ``embed.join`` issues for
+    itself. The paths are those of `kvorum.commands.up.home.Home`."""
+    tls = os.path.join(os.path.dirname(os.path.abspath(data_dir)), "tls")
+    is_own = os.path.abspath(file) == os.path.join(tls, "member.pem")
+    return is_own and os.path.exists(os.path.join(tls, "authority.key"))
 
 
 def _space(folder: str) -> DiskSpace | None:

@@ -708,11 +708,14 @@ class Certificate(_message.Message):
     FILE_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     ENDS_FIELD_NUMBER: _builtins.int
+    RENEWS_FIELD_NUMBER: _builtins.int
     use: _builtins.str
     """"server", "peer", "server CA", "peer CA", "client" """
     file: _builtins.str
     name: _builtins.str
     ends: _builtins.int
+    renews: _builtins.bool
+    """the member renews it itself, as with `kvorum up` and `embed.join`"""
     def __init__(
         self,
         *,
@@ -720,10 +723,11 @@ class Certificate(_message.Message):
         file: _builtins.str = ...,
         name: _builtins.str = ...,
         ends: _builtins.int = ...,
+        renews: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ends", b"ends", "file", b"file", "name", b"name", "use", b"use"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ends", b"ends", "file", b"file", "name", b"name", "renews", b"renews", "use", b"use"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

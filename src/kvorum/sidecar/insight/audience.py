@@ -64,7 +64,7 @@ FIELDS: Final[Mapping[str, _Seen]] = {
         hinted="errors damage",
     ),
     "insightpb.LastWords": _Seen("member time cause withdrawn", root="place", hinted="error"),
-    "insightpb.Certificate": _Seen("use ends", root="file name"),
+    "insightpb.Certificate": _Seen("use ends renews", root="file name"),
     "insightpb.DiagnoseResponse": _Seen("header facts findings next checks members"),
     "insightpb.Fact": _Seen("question severity answer detail detail_severity"),
     "insightpb.Finding": _Seen(

@@ -22,6 +22,7 @@ class Ending(NamedTuple):
     member: str
     file: str
     uses: list[str]
+    renews: bool
 
     def left(self, now: int) -> float:
         """Return the seconds until it expires."""
@@ -36,7 +37,7 @@ def endings(scene: Scene) -> list[Ending]:
             first = min(member.certificates, key=lambda one: one.ends)
             same = (first.file, first.ends)
             uses = [one.use for one in member.certificates if (one.file, one.ends) == same]
-            found.append(Ending(first.ends, member.name, first.file, uses))
+            found.append(Ending(first.ends, member.name, first.file, uses, first.renews))
     return sorted(found)
 
 
@@ -49,7 +50,8 @@ def ends_soon(scene: Scene) -> Iterator[pb.Finding]:
         name = f"A certificate on {ending.member}"
         member = next(one for one in scene.answering if one.name == ending.member)
         command = "" if any(use.endswith("CA") for use in ending.uses) else advice.renew(member)
-        step = "A restart renews it." if command else "Replace the file. No restart is needed."
+        by_hand = "Replace the file. No restart is needed."
+        step = "A restart renews it." if command or ending.renews else by_hand
         yield pb.Finding(
             severity=pb.WARNING if left > 0 else pb.FAILING,
             fault=f"{name} expires in {age(left)}." if left > 0 else f"{name} has expired.",
@@ -67,13 +69,11 @@ def ends_later(scene: Scene) -> Iterator[pb.Finding]:
     """Report the certificate that expires next, if that is not soon."""
     for ending in endings(scene)[:1]:
         if ending.left(scene.now) >= SOON:
-            member = next(one for one in scene.answering if one.name == ending.member)
-            is_own = member.launch.has_tokens and not any(use.endswith("CA") for use in ending.uses)
             step = "Replace the file before then. No restart is needed."
             yield pb.Finding(
                 severity=pb.LATER,
                 fault=f"A certificate on {ending.member} will expire.",
-                figures="The member will renew it before then." if is_own else step,
+                figures="The member will renew it before then." if ending.renews else step,
                 since=ending.ends,
                 link=f"#/members/{ending.member}",
             )
