@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
+import shutil
 import subprocess
 import sys
 from importlib.util import find_spec
@@ -15,6 +17,9 @@ import pytest
 from support.loops import story, until
 
 from kvorum import AsyncClient, Client, Error, Refused, embed
+from kvorum.common.config import ConfigError
+from kvorum.member.backend.errors import LockedError
+from kvorum.member.server.errors import BadDataDirectory
 from kvorum.member.wal.errors import WriteFailed
 
 ANY: Final = "http://127.0.0.1:0"
@@ -222,3 +227,50 @@ except Exception as error:
     assert f"{library} has monkey-patched" in output_of(
         quiet + patch + PREAMBLE + program, tmp_path
     )
+
+
+def test_a_deleted_directory_stops_the_member(tmp_path: Path) -> None:
+    told = SimpleQueue[BaseException]()
+    member = embed.start(on_fatal=told.put, **settings(tmp_path))
+    shutil.rmtree(tmp_path / "data")
+    assert "was deleted or moved while the member was running" in str(told.get(timeout=PATIENCE))
+    with pytest.raises(FileNotFoundError):
+        member.stop()
+
+
+@pytest.mark.parametrize("files", ["snap/*.mdb", "wal/*.wal"])
+def test_stop_reports_deleted_files(tmp_path: Path, files: str) -> None:
+    with embed.run(**settings(tmp_path)) as member, Client(member.client_url) as db:
+        db.cluster.defragment(db.cluster.members()[0].id)  # replacing the database is not a loss
+    member = embed.start(**settings(tmp_path))
+    for path in tmp_path.glob(f"data/member/{files}"):
+        path.unlink()
+    with pytest.raises(FileNotFoundError, match="was deleted or moved"):
+        member.stop()
+
+
+def test_a_broken_logger_does_not_stop_the_member(tmp_path: Path) -> None:
+    class Broken(logging.Logger):
+        def isEnabledFor(self, level: int) -> bool:
+            raise RuntimeError
+
+    try:
+        with pytest.raises(TypeError, match="requires a logger"):
+            embed.log_to("kvorum")  # type: ignore[arg-type]
+        embed.log_to(Broken("broken"))
+        embed.start(**settings(tmp_path) | {"log_level": "info"}).stop()
+    finally:
+        embed.log_to(None)
+
+
+def test_mistakes_are_explained(tmp_path: Path) -> None:
+    with pytest.raises(TypeError, match="on_fatal must be a function"):
+        embed.start(on_fatal=3, **settings(tmp_path))  # type: ignore[arg-type]
+    with pytest.raises(ConfigError, match="data_dir must not be empty"):
+        embed.config(data_dir="")
+    with embed.run(**settings(tmp_path)), pytest.raises(LockedError, match="in this program"):
+        embed.start(**settings(tmp_path))
+    for name, owner in (("kvorumctl.env", "`kvorum up`"), ("copy.json", "embed.join")):
+        (tmp_path / name).touch()
+        with pytest.raises(BadDataDirectory, match=f"belongs to {owner}"):
+            embed.start(**settings(tmp_path) | {"data_dir": tmp_path})

@@ -92,6 +92,8 @@ class BackgroundMember:
     it."""
 
     def __init__(self, config: ServerConfig, on_fatal: OnFatal | None) -> None:
+        if on_fatal is not None and not callable(on_fatal):
+            raise TypeError(f"on_fatal must be a function, not {on_fatal!r}")
         self.failure: BaseException | None = None
         """The error that stopped the member, or None."""
         self._member = Member(config)

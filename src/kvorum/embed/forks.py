@@ -75,6 +75,11 @@ class Claim:
         for path in (config.member_dir, config.snap_dir, config.wal_path, temporary):
             yield os.path.realpath(path)
 
+    def has_rival(self) -> bool:
+        """Whether another member in this process has claimed one of these directories."""
+        own = set(self.directories())
+        return any(own.intersection(other.directories()) for other in _claims - {self})
+
     def addresses(self) -> Iterator[Any]:
         """Yield the addresses to which the member's sockets are bound."""
         for listeners in self._listeners:

@@ -18,6 +18,10 @@ def log_to(logger: logging.Logger | None) -> None:
     The member's ``log_level`` applies before the logger's own level. The record's message is the
     log message, followed by its fields. ``record.fields`` contains the fields as a dictionary.
     """
+    if not isinstance(logger, logging.Logger | None):
+        raise TypeError(
+            f'log_to requires a logger, such as logging.getLogger("kvorum"), not {logger!r}'
+        )
     log.take_over(_LoggingSink(logger) if logger else None)
 
 
@@ -27,6 +31,13 @@ class _LoggingSink:
         self._logger = logger
 
     def write(self, line: bytes, level: str) -> None:
+        try:
+            self._forward(line, level)
+        # The error comes from the program's logger, filters or handlers. The member must continue.
+        except Exception:
+            self.dropped += 1
+
+    def _forward(self, line: bytes, level: str) -> None:
         number = _LEVELS.get(level.upper(), logging.CRITICAL)
         if not self._logger.isEnabledFor(number):
             return
@@ -36,11 +47,7 @@ class _LoggingSink:
         text = f"{msg} {json.dumps(fields, ensure_ascii=False)}" if fields else msg
         record = logging.LogRecord(self._logger.name, number, path, int(at), text, None, None)
         record.fields = fields
-        try:
-            self._logger.handle(record)
-        # The error comes from one of the program's filters or handlers. The member must continue.
-        except Exception:
-            self.dropped += 1
+        self._logger.handle(record)
 
     def close(self) -> None:
         """Do nothing, because the logger belongs to the program."""

@@ -19,6 +19,7 @@ from kvorum.common.log import get_logger
 from kvorum.common.net.dialer import Dialer
 from kvorum.common.process import has_interpreter
 from kvorum.common.telemetry import Telemetry
+from kvorum.embed import presence
 from kvorum.embed.forks import Claim
 from kvorum.embed.green import refuse_green_threads
 from kvorum.member.api.gateway.lazy import PREFIX, LazyGateway
@@ -32,6 +33,7 @@ from kvorum.member.api.rpc.services import build_methods
 from kvorum.member.api.security import Security
 from kvorum.member.api.sizes import client_limits
 from kvorum.member.backend import BackendError, CorruptError
+from kvorum.member.backend.errors import LockedError
 from kvorum.member.backend.mapping import lock_memory
 from kvorum.member.bootstrap.start import bootstrap
 from kvorum.member.peer.http_client import HttpClient
@@ -84,6 +86,7 @@ class Member:
         self._takes_upgrade: WantsSource | None = None
         self._refuse_size = refuse_size
         self._claim: Claim | None = None
+        self._presence: presence.Presence | None = None
         self._released: asyncio.Future[None] | None = None
         self._guard: asyncio.Task[None] | None = None
         self._stopping: asyncio.Task[None] | None = None
@@ -258,7 +261,15 @@ class Member:
 
     async def _open(self, http: HttpClient, peers: Bound, acceptor: Acceptor | None) -> None:
         before = self._server
-        booted = await bootstrap(self.config, asyncio.get_running_loop(), http)
+        try:
+            booted = await bootstrap(self.config, asyncio.get_running_loop(), http)
+        except LockedError:
+            if self._claim is not None and self._claim.has_rival():
+                raise LockedError(
+                    f"another member in this program is using {self.config.data_dir}: stop it"
+                    " first, or choose a different data_dir"
+                ) from None
+            raise
         try:
             await self._start_server(booted, http, peers, acceptor)
         except BaseException:
@@ -287,10 +298,16 @@ class Member:
             await self._server.corruption.initial_check()
         await peering.listen(self._server, self._peers, peers, acceptor)
         self._server.start()
+        self._presence = presence.Presence(self.config)
+        self._server.tasks.every(presence.INTERVAL, self._check_files)
         if (Path(self.config.data_dir) / JOINING_AGAIN).exists():
             from kvorum.member.bootstrap.rejoin import become_voter
 
             self._server.tasks.spawn(become_voter(self._server, http))
+
+    def _check_files(self) -> None:
+        if self._presence is not None and (loss := self._presence.loss()) is not None:
+            self.server.reactions.failed(loss)
 
     async def _until_ready(self) -> None:
         ready = asyncio.ensure_future(self.server.ready.wait())
@@ -377,6 +394,8 @@ class Member:
 
     async def _stop(self) -> None:
         self._health.set_serving(False)
+        self._check_files()
+        self._presence = None
         if self._interceptors is not None:
             self._interceptors.close()
         lg.info("closing etcd server", name=self.config.name, data_dir=self.config.data_dir)

@@ -92,6 +92,8 @@ def make_config(**given: Unpack[Settings]) -> ServerConfig:
             values[name] = known[name].kind.take(value)
         except ValueError as error:
             raise ConfigError(f"{name}: {error}") from None
+    if values.get("data_dir") == "":
+        raise ConfigError("data_dir must not be empty")
     explicit = frozenset(name.replace("_", "-") for name in given)
     is_alone = not (values.keys() & _PEER_SETTINGS or _discovers(values))
     if is_alone:

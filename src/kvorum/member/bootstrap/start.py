@@ -8,6 +8,7 @@ the directory has a log       restart      the log and the database
 from __future__ import annotations
 
 import asyncio
+import os
 from pathlib import Path
 
 from kvorum.common.config import ServerConfig
@@ -23,7 +24,7 @@ from kvorum.member.server.booted import (
     Directories,
     log_is_missing,
 )
-from kvorum.member.server.errors import LostLog
+from kvorum.member.server.errors import BadDataDirectory, LostLog
 from kvorum.member.server.snapshots.goimport import GO_FILE_NAME
 from kvorum.member.wal.names import exists
 
@@ -48,6 +49,7 @@ async def bootstrap(
             this directory, these settings, or this cluster.
         WALError, BackendError: a file cannot be opened, is damaged, or is in use.
     """
+    _refuse_home(config)
     places = Directories.make(config)
     mark = Path(config.data_dir) / JOINING_AGAIN
     # An operator writes the other members' URLs there: see `kvorum.member.bootstrap.rejoin`.
@@ -84,6 +86,18 @@ async def bootstrap(
     # flag.
     places.remember(forced=config.force_new_cluster)
     return booted
+
+
+def _refuse_home(config: ServerConfig) -> None:
+    """Raise BadDataDirectory for a directory of ``kvorum up`` or ``embed.join``. Their data is one
+    level deeper, and a new, empty member would make it look lost."""
+    folder = Path(config.data_dir)
+    if os.path.exists(folder / "kvorumctl.env") and not os.path.exists(config.member_dir):
+        owner = "embed.join" if os.path.exists(folder / "copy.json") else "`kvorum up`"
+        raise BadDataDirectory(
+            f"{folder} belongs to {owner}: start its member with {owner}, or choose a different"
+            " data directory"
+        )
 
 
 async def _identify(config: ServerConfig, http: HttpClient, names: Names) -> BootstrappedCluster:
