@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import shutil
 import signal
 import socket
 import subprocess
@@ -38,7 +39,11 @@ from support.seeds import fresh_seed
 from support.wait import wait_for
 
 from kvorum import Refused, Unavailable, embed
-from kvorum.commands.copies.addresses import AddressList, address_of
+from kvorum.commands.copies.addresses import AddressList, address_of, parse
+from kvorum.commands.up.certificates import config_of
+from kvorum.commands.up.errors import Trouble
+from kvorum.common.config.diskfacts import DiskFacts
+from kvorum.recipes import Counter
 
 MakeWriter = Callable[..., Writer]
 
@@ -149,6 +154,51 @@ def test_one_copy_with_forks_failures_and_asyncio(tmp_path: Path) -> None:
 
     assert asyncio.run(read()) == "the child"
     assert set(children_of(os.getpid())) == before
+
+
+def test_a_program_never_creates_a_second_cluster(tmp_path: Path) -> None:
+    (address,), folder = addresses(1), tmp_path / "copy"
+    settings: dict[str, Any] = {"data_dir": folder, "members": 1, "secret": SECRET}
+    folder.mkdir()
+    (folder / "kvorum.log").touch()  # left by a process whose directory was deleted
+    with embed.join(address, **settings) as db:
+        counter = Counter(db, "invoices")
+        assert counter.add() == 1
+        facts = DiskFacts(config_of(str(folder / "kvorum.yaml")))
+        facts._look()
+        assert {one.use for one in facts.certificates if one.renews} == {"server", "peer"}
+        with pytest.raises(Unavailable, match="another copy is using"):
+            embed.join(address, timeout=5, **settings).__enter__()
+        shutil.copytree(folder, tmp_path / "hollow", ignore=shutil.ignore_patterns("data"))
+        folder.rename(tmp_path / "gone")
+        with pytest.raises(Refused, match="only member is missing"):
+            wait_for(lambda: counter.get() != 1, "an error")
+    with pytest.raises(Refused, match="only member is missing"):
+        embed.join(address, **settings | {"data_dir": tmp_path / "hollow"}).__enter__()
+
+
+@pytest.mark.parametrize(
+    ("wrong", "message"),
+    [
+        ({"copies": [("127.0.0.1", 1)]}, "copies must contain text"),
+        ({"copies": None}, "copies must contain text"),
+        ({"copies": " "}, "copies is empty"),
+        ({"timeout": "5"}, "timeout must be a number"),
+        ({"replace_after": "5"}, "replace_after must be a number"),
+        ({"address": 1}, "address must be text"),
+        ({"data_dir": ""}, "data_dir must not be empty"),
+    ],
+)
+def test_wrong_arguments(tmp_path: Path, wrong: dict[str, Any], message: str) -> None:
+    settings: dict[str, Any] = {"copies": "127.0.0.1", "data_dir": tmp_path, "secret": SECRET}
+    with pytest.raises((TypeError, ValueError), match=message):
+        embed.join(**settings | wrong).__enter__()
+
+
+def test_a_port_that_is_too_high() -> None:
+    assert parse("127.0.0.1:65533")
+    with pytest.raises(Trouble, match="at most 65533, because each copy uses 3"):
+        parse("127.0.0.1:65534")
 
 
 @pytest.mark.usefixtures("long")

@@ -13,7 +13,16 @@ from contextvars import ContextVar
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
-from kvorum.client.errors import NO_TOKEN, TLS, Error, Unavailable, explained, is_passing, is_undone
+from kvorum.client.errors import (
+    NO_TOKEN,
+    TLS,
+    Error,
+    Refused,
+    Unavailable,
+    explained,
+    is_passing,
+    is_undone,
+)
 from kvorum.client.methods import AUTH_STATUS, AUTHENTICATE, MEMBER_LIST, WATCH, Method
 from kvorum.client.settings import CONNECT_TIME, Settings, parse_endpoint
 from kvorum.common.errors import Code
@@ -115,6 +124,8 @@ class Session:
         self._wants_token = bool(settings.user) and not settings.token
         self.login_failure: RpcError | None = None
         """Why there is no token, if a later login may succeed."""
+        self.refusal = ""
+        """Why all calls fail from now on; empty unless the cluster is known to be gone for good."""
         self._knows_members = False
         self._alone: Metadata = (("token", settings.token),) if settings.token else ()
         """The metadata for requests that a member can handle without a leader."""
@@ -196,6 +207,8 @@ class Session:
             timeout = min(timeout, max(until - started, CONNECT_TIME))
         left = timeout
         while True:
+            if self.refusal:
+                raise Refused(self.refusal)
             if not endpoint.is_checked:
                 attempts = attempts or Attempts(self, at, until)
                 endpoint = yield from attempts.checked(left)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import math
 import os
 import subprocess
 import sys
@@ -18,10 +19,11 @@ from concurrent.futures import Future, wait
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from kvorum.client.arguments import seconds, text
 from kvorum.client.errors import Refused, Unavailable
 from kvorum.client.settings import parse_endpoint
 from kvorum.common.process import has_interpreter
-from kvorum.embed.orders import START_AGAIN, STOP_SECONDS, JoinOrders
+from kvorum.embed.orders import START_AGAIN, STARTING, STOP_SECONDS, JoinOrders
 
 if TYPE_CHECKING:
     from kvorum.client import AsyncClient, Client
@@ -73,13 +75,15 @@ def join(
     without one, if there is any, which can take 20 seconds.
 
     Raises Unavailable after `timeout` seconds, ValueError for invalid arguments, and Refused if
-    this copy cannot run with these addresses or this directory.
+    this copy cannot run with these addresses or this directory. If the cluster's only member loses
+    its data, the client's calls raise Refused.
     """
     from kvorum.client import Client
 
     orders = _orders(
         copies, secret, data_dir, address, members=members, after=replace_after, create=create
     )
+    timeout = None if timeout is None else seconds("timeout", timeout)
     keeper = _Keeper(orders)
     try:
         keeper.start()
@@ -111,6 +115,7 @@ async def join_async(
     orders = _orders(
         copies, secret, data_dir, address, members=members, after=replace_after, create=create
     )
+    timeout = None if timeout is None else seconds("timeout", timeout)
     keeper = _Keeper(orders)
     try:
         keeper.start()
@@ -147,16 +152,29 @@ def _orders(
         )
     if members not in (1, 3, 5):
         raise ValueError(f"members must be 1, 3 or 5, not {members!r}")
-    if not after >= 1:
+    if after != math.inf and seconds("replace_after", after) < 1:
         raise ValueError(f"replace_after must be at least 1 second, not {after!r}")
     if not has_interpreter():
         raise Refused("embed.join must start a Python process, which a frozen program cannot do")
-    texts = [copies] if isinstance(copies, str) else copies
-    entries = [entry.strip() for text in texts for entry in text.split(",") if entry.strip()]
-    folder = os.path.abspath(data_dir)
-    return JoinOrders(
-        entries, raw.hex(), folder, address or "", members, after, create, os.getpid()
-    )
+    if not isinstance(data_dir, str | os.PathLike):
+        raise TypeError(f"data_dir must be a path, not {data_dir!r}")
+    if not data_dir:
+        raise ValueError("data_dir must not be empty")
+    folder, own = os.path.abspath(data_dir), "" if address is None else text("address", address)
+    return JoinOrders(_entries(copies), raw.hex(), folder, own, members, after, create, os.getpid())
+
+
+def _entries(copies: str | Iterable[str]) -> list[str]:
+    """Return the addresses in the first argument of `join`. Raises ValueError, TypeError."""
+    is_list = isinstance(copies, Iterable) and not isinstance(copies, str | bytes)
+    entries: list[str] = []
+    for item in copies if is_list else [copies]:
+        if not isinstance(item, str):
+            raise TypeError(f'copies must contain text, such as "10.0.0.1:2379", not {item!r}')
+        entries += filter(None, map(str.strip, item.split(",")))
+    if not entries:
+        raise ValueError("copies is empty: pass the address of each copy, or a DNS name for all")
+    return entries
 
 
 class _Keeper:
@@ -173,8 +191,10 @@ class _Keeper:
         self._session: Session | None = None
         self._access: list[Any] = []
         """The endpoints, the user, the password, and the path of the CA's certificate."""
-        self._reason = "the member's process is starting"
+        self._reason = STARTING
         self._refusal = ""
+        self._is_lost = False
+        """Whether the program's cluster is gone for good."""
         self._failures = 0
 
     def start(self) -> None:
@@ -184,9 +204,9 @@ class _Keeper:
         """Return a client that follows the changes of members. Raises Refused, Unavailable."""
         if not self.ready.done():
             raise Unavailable(f"cannot join the cluster: {self._reason}")
-        if self._refusal:
-            raise Refused(self._refusal)
         with self._lock:
+            if self._refusal:
+                raise Refused(self._refusal)
             endpoints, user, password, cacert = self._access
             client = kind(endpoints, user=user, password=password, cacert=cacert)
             session = self._session = client._view.session
@@ -217,6 +237,8 @@ class _Keeper:
     def _keep(self) -> None:
         try:
             while (code := self._run()) is not None and not self._leaving.is_set():
+                if self._is_lost:
+                    break
                 if code == START_AGAIN:
                     log.info("this copy's member was removed from the cluster")
                     continue
@@ -266,6 +288,10 @@ class _Keeper:
             self._failures = 0
             if not self.ready.done():
                 self.ready.set_result(None)
+        elif kind == "cluster":
+            self._orders = self._orders._replace(cluster=value)
+        elif kind == "lost":
+            self._give_up(value)
         elif kind == "refused" and not self.ready.done():
             self._refusal = value
         elif kind in ("refused", "failed"):
@@ -277,6 +303,15 @@ class _Keeper:
             log.warning("waiting for the cluster: %s", value)
         elif kind == "changed":
             log.info("changed the cluster's members: %s", value)
+
+    def _give_up(self, reason: str) -> None:
+        """Make all calls fail. Otherwise, recipes and locks would wait for a server forever."""
+        with self._lock:
+            self._is_lost, self._refusal = True, reason
+            if self._session is not None:
+                self._session.refusal = reason
+        if self.ready.done():
+            log.error("%s", reason)
 
 
 def _spawn() -> subprocess.Popen[bytes]:

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 START_AGAIN: Final = 75
 """The exit code of a process whose member was removed. Its successor waits for a new seat."""
+STARTING: Final = "the member's process is starting"
 STOP_SECONDS: Final = 8.0
 """How long a member may take to stop before its process is ended anyway."""
 
@@ -26,6 +27,9 @@ class JoinOrders(NamedTuple):
     handover: float = 20.0
     """How long a member that leaves waits for its successor, in seconds. Together with
     `STOP_SECONDS`, this is less than the 30 seconds that Kubernetes allows by default."""
+    cluster: str = ""
+    """The token of the cluster that an earlier process of this program belonged to. Unlike the data
+    directory, it cannot be deleted, so the program never continues with a different cluster."""
 
     def __repr__(self) -> str:
         """Omit the secret, because this text may end up in a log."""

@@ -5,13 +5,12 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from pathlib import Path
 
 from kvorum.commands.cli import process
 from kvorum.commands.cli.start import start
 from kvorum.commands.copies.addresses import peer_url_of
 from kvorum.commands.copies.agreement import CopyStage
-from kvorum.commands.copies.local import LocalCopy
+from kvorum.commands.copies.local import ClusterLost, LocalCopy
 from kvorum.commands.copies.program import HostProgram
 from kvorum.commands.copies.steward import Steward
 from kvorum.commands.copies.waiting import find_cluster, wait_for_seat
@@ -19,7 +18,6 @@ from kvorum.commands.up.decide import running_cluster
 from kvorum.commands.up.errors import Trouble
 from kvorum.embed.orders import START_AGAIN
 from kvorum.member.ipc.lastwords import LastWords
-from kvorum.member.wal.names import exists
 
 
 def main() -> int:
@@ -27,14 +25,25 @@ def main() -> int:
     process.take_signals()
     program = HostProgram()
     try:
-        copy = LocalCopy(program)
-        copy.configure(running_cluster(_take_seat(copy)))
-        return _run(copy)
+        return _live(LocalCopy(program))
+    except ClusterLost as loss:
+        program.report("lost", str(loss))
     except Trouble as trouble:
         program.report("refused", str(trouble))
     except OSError as error:
         program.report("refused", f"{error.filename or program.orders.data_dir}: {error.strerror}")
     return 1
+
+
+def _live(copy: LocalCopy) -> int:
+    try:
+        copy.configure(running_cluster(_take_seat(copy)))
+        return _run(copy)
+    except Exception:  # without its files, any step can fail in any way
+        if not copy.is_deleted():
+            raise
+        copy.report_deletion()
+        return 1
 
 
 def _take_seat(copy: LocalCopy) -> str:
@@ -44,16 +53,12 @@ def _take_seat(copy: LocalCopy) -> str:
         from kvorum.commands.copies.founders import found_together
 
         found_together(copy, copy.state.charter)
-    if copy.state.stage is CopyStage.MEMBER and _has_log(copy):
+    if copy.state.stage is CopyStage.MEMBER and copy.has_log():
         return f"{copy.state.name}={peer_url_of(copy.address)}"  # the log has the others
     copy.enter(CopyStage.SPARE)
     cluster = wait_for_seat(copy)
     copy.enter(CopyStage.MEMBER)
     return cluster
-
-
-def _has_log(copy: LocalCopy) -> bool:
-    return exists(Path(copy.home.data, "member", "wal"))
 
 
 def _run(copy: LocalCopy) -> int:
@@ -63,7 +68,7 @@ def _run(copy: LocalCopy) -> int:
 
     def report(words: LastWords) -> None:
         # A new member fails to start if the list of members has just changed. It then asks again.
-        kind = "refused" if _has_log(copy) else "failed"
+        kind = "refused" if copy.has_log() else "failed"
         copy.program.report(kind, f"the member stopped: {words.error} (see {copy.home.log})")
 
     code = start(["--config-file", copy.home.config], report)

@@ -20,6 +20,7 @@ from kvorum.common.net.urls import URL
 
 PORTS: Final = 3
 """How many consecutive ports a copy uses."""
+_HIGHEST_PORT: Final = 65536 - PORTS
 MOST_COPIES: Final = 64
 """The maximum number of addresses in a list. A copy without a member greets all of them."""
 
@@ -72,7 +73,12 @@ def parse(text: str) -> str:
     """Return the address for ``host`` or ``host:port``. Raises Trouble."""
     with suppress(ValueError):
         url = parse_endpoint(text.lower(), secure=True)
-        if url.scheme == "https" and 0 < url.port <= 65536 - PORTS and " " not in url.host:
+        if url.scheme == "https" and url.port > 0 and " " not in url.host:
+            if url.port > _HIGHEST_PORT:
+                raise Trouble(
+                    f"the port of {text} must be at most {_HIGHEST_PORT}, because each copy uses"
+                    f" {PORTS} consecutive ports"
+                )
             return url.netloc
     raise Trouble(f"an address must be HOST or HOST:PORT, such as 10.0.0.1:2379, not {text!r}")
 

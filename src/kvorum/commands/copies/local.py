@@ -8,8 +8,10 @@ import os
 import secrets
 import shutil
 import socket
+import threading
 import time
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, Final, NoReturn
 
 from kvorum.client import Client
 from kvorum.client.data import Member
@@ -23,7 +25,8 @@ from kvorum.commands.up.certificates import certify, config_of
 from kvorum.commands.up.errors import Trouble
 from kvorum.commands.up.founding import MACHINES_USER
 from kvorum.commands.up.home import ClusterAccess, Home, read, write
-from kvorum.embed.orders import STOP_SECONDS
+from kvorum.embed.orders import STARTING, STOP_SECONDS
+from kvorum.member.wal.names import exists
 
 HURRY: Final = 0.2
 """The interval between two rounds while something is about to change, in seconds."""
@@ -32,6 +35,12 @@ ROUND: Final = 1.0
 _CALL_SECONDS: Final = 2.0
 _STATE: Final = "copy.json"
 _HEAD: Final = "# kvorum.embed.join writes this file at every start. Do not edit it.\n"
+_REPLACEABLE: Final = (_STATE, "kvorum.log", "kvorum.yaml", "kvorumctl.env", "tls")
+"""Files without data, which a process may write again just after its directory was deleted."""
+
+
+class ClusterLost(Trouble):
+    """Raised when this copy can never reach its cluster again."""
 
 
 class DirectClient(Client[bytes]):
@@ -53,10 +62,10 @@ class LocalCopy:
         self.orders = orders = program.orders
         self.home = home = Home(orders.data_dir)
         self._list = addresses.AddressList(orders.copies, orders.members)
-        _lock(home.folder)
-        self.state = _load(home)
+        self._locked = _lock(home.folder, program)
+        self.state = self._first_state()
         password = secret.install(home, orders.secret, is_bound=bool(self.state.cluster))
-        self.address = addresses.parse(orders.address) if orders.address else self._find_address()
+        self.address = self._find_address()
         self.access = ClusterAccess(
             str(addresses.url_of(self.address)), MACHINES_USER, password, home.authority
         )
@@ -68,8 +77,64 @@ class LocalCopy:
         self.known: list[str] = []
         """The addresses of the members, when this copy last saw them."""
         self.greeter = Greeter(home, self.greeting)
+        threading.Thread(target=self._watch_folder, name="folder", daemon=True).start()
+
+    def _first_state(self) -> CopyState:
+        home, orders = self.home, self.orders
+        state = _load(home)
+        was_member = state.stage is CopyStage.MEMBER if state else bool(orders.cluster)
+        has_lost_data = was_member and not (state and self.has_log())
+        if has_lost_data and orders.members == 1 and self._is_alone():
+            raise ClusterLost(
+                f"the data of the cluster's only member is missing from {home.folder}: put it back,"
+                " or delete that directory to create an empty cluster. Then restart the program"
+            )
+        if state is None:
+            if orders.cluster:
+                self.set_data_aside()
+            else:
+                _check_empty(home)
+            host = decide.choose_name("", socket.gethostname(), ())
+            state = CopyState(f"{host}-{secrets.token_hex(4)}")
+            _save(home, state)
+        return state
+
+    def _is_alone(self) -> bool:
+        """Whether the list has no other copy, which could have taken over this one's seat."""
+        return self._list.current() == (self._find_address(),)
+
+    def has_log(self) -> bool:
+        return exists(Path(self.home.data, "member", "wal"))
+
+    def set_data_aside(self) -> None:
+        """Move the data of a former member out of the way. The most recent one is kept."""
+        data = self.home.data
+        if os.path.exists(data):
+            shutil.rmtree(f"{data}.removed", ignore_errors=True)
+            os.rename(data, f"{data}.removed")
+
+    def is_deleted(self) -> bool:
+        """Whether the directory that this process has locked, or the state in it, is gone."""
+        try:
+            os.stat(os.path.join(self.home.folder, _STATE))
+            return not os.path.samestat(os.stat(self.home.folder), os.fstat(self._locked))
+        except OSError as error:
+            return isinstance(error, FileNotFoundError)
+
+    def report_deletion(self) -> None:
+        self.program.report("failed", f"{self.home.folder} was deleted while this copy was running")
+
+    def _watch_folder(self) -> NoReturn:
+        """Exit if the directory is deleted, at any stage. The next process starts over."""
+        while not self.is_deleted():
+            time.sleep(ROUND)
+        time.sleep(2 * ROUND)  # a member notices it, too, and hands over its leadership first
+        self.report_deletion()
+        os._exit(1)
 
     def _find_address(self) -> str:
+        if self.orders.address:
+            return addresses.parse(self.orders.address)
         while not (address := self._list.own()):
             self.program.waits(f"cannot resolve or reach {', '.join(self.orders.copies)}")
             time.sleep(ROUND)
@@ -81,7 +146,7 @@ class LocalCopy:
             self.state,
             self.view,
             self.orders.members,
-            may_found=self.orders.create,
+            may_found=self.orders.create and not self.orders.cluster,
             serves=self.serves,
             leaves=self.program.leaves,
         )
@@ -158,23 +223,27 @@ class LocalCopy:
         return settings
 
 
-def _lock(folder: str) -> None:
-    """Lock a directory until this process exits. The previous process may still be stopping."""
+def _lock(folder: str, program: HostProgram) -> int:
+    """Lock a directory until this process exits, and return its descriptor. The previous process
+    may still be stopping."""
+    taken = f"another copy is using {folder}: each copy needs its own data_dir"
     os.makedirs(folder, mode=0o700, exist_ok=True)
     descriptor = os.open(folder, os.O_RDONLY)
     deadline = time.monotonic() + STOP_SECONDS + ROUND
     while True:
         try:
-            return fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             if time.monotonic() > deadline:
-                raise Trouble(
-                    f"another copy is using {folder}: each copy needs its own data_dir"
-                ) from None
+                raise Trouble(taken) from None
+            program.waits(taken)
+        else:
+            program.report("reason", STARTING)
+            return descriptor
         time.sleep(HURRY / 4)
 
 
-def _load(home: Home) -> CopyState:
+def _load(home: Home) -> CopyState | None:
     path = os.path.join(home.folder, _STATE)
     if os.path.exists(path):
         try:
@@ -184,16 +253,17 @@ def _load(home: Home) -> CopyState:
                 f"{path} is damaged: if a majority of the members is running, delete"
                 f" {home.folder}, and this copy joins again"
             ) from None
-    # Files of a member without its state must not count as an empty copy.
-    if found := set(os.listdir(home.folder)) - {"lost+found", f"{_STATE}.part"}:
+    return None
+
+
+def _check_empty(home: Home) -> None:
+    """Raise Trouble if a directory without a state has other files, such as a member's data."""
+    names = {name.removesuffix(".part") for name in os.listdir(home.folder)}
+    if found := names - {"lost+found", *_REPLACEABLE}:
         raise Trouble(
             f"{home.folder} contains {min(found)}, but not {_STATE}: data_dir must be empty at the"
             " first start"
         )
-    host = decide.choose_name("", socket.gethostname(), ())
-    state = CopyState(f"{host}-{secrets.token_hex(4)}")
-    _save(home, state)
-    return state
 
 
 def _save(home: Home, state: CopyState) -> None:

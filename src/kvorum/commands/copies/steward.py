@@ -14,7 +14,7 @@ from kvorum.commands.copies.addresses import address_of, peer_url_of
 from kvorum.commands.copies.agreement import CopyStage, Greeting
 from kvorum.commands.copies.local import HURRY, ROUND, DirectClient, LocalCopy
 from kvorum.commands.copies.seats import Seat, SeatChange, next_change
-from kvorum.commands.copies.waiting import NO_MAJORITY
+from kvorum.commands.copies.waiting import no_majority
 from kvorum.commands.up.replacing import is_passing
 from kvorum.common.log import get_logger
 from kvorum.embed.orders import START_AGAIN
@@ -96,7 +96,7 @@ class Steward:
         serving = copy.serving(copy.look_around())
         members = copy.members_from(serving)
         own = self._own(members)
-        copy.program.waits("this copy's member is catching up" if members else NO_MAJORITY)
+        copy.program.waits("this copy's member is catching up" if members else no_majority(copy))
         if own is not None:
             self._keep_address(copy.client(serving), own)
         elif members:

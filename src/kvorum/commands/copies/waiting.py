@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
-import os
 import secrets
-import shutil
 import time
-from typing import Final
 
 from kvorum.client.data import Member
 from kvorum.commands.copies.addresses import address_of, peer_url_of
 from kvorum.commands.copies.agreement import CopyStage, Greeting, Greetings, advance
-from kvorum.commands.copies.local import HURRY, ROUND, LocalCopy
+from kvorum.commands.copies.local import HURRY, ROUND, ClusterLost, LocalCopy
 from kvorum.commands.up.decide import listed
 
-NO_MAJORITY: Final = "more than half of the cluster's members must be running"
+
+def no_majority(copy: LocalCopy) -> str:
+    """Return what a copy is waiting for while no member of its cluster serves."""
+    if copy.orders.members == 1:
+        return "the cluster's only member must be running, with its data"
+    return "more than half of the cluster's members must be running"
 
 
 def find_cluster(copy: LocalCopy) -> None:
     """Return once the copy belongs to a cluster. Raises Trouble."""
+    former = copy.orders.cluster
     while not copy.state.cluster:
         others = copy.look_around()
         state, reason = advance(copy.greeting(), others, secrets.token_hex(16))
@@ -26,14 +29,17 @@ def find_cluster(copy: LocalCopy) -> None:
             copy.check_size()
         copy.become(state)
         if reason:
-            copy.program.waits(reason)
+            copy.program.waits(no_majority(copy) if former else reason)
             time.sleep(HURRY)
+    if former not in ("", copy.state.cluster):
+        raise ClusterLost("this program's cluster was replaced by a new one: restart the program")
+    copy.program.report("cluster", copy.state.cluster)
 
 
 def wait_for_seat(copy: LocalCopy) -> str:
     """Let the program use the other copies' members. Once the leader has added a learner for this
     copy, return ``--initial-cluster`` for it."""
-    _set_aside(copy.home.data)
+    copy.set_data_aside()
     own_url, is_ready = peer_url_of(copy.address), False
     while True:
         others = copy.look_around()
@@ -57,7 +63,7 @@ def _weakness(copy: LocalCopy, members: list[Member], others: Greetings) -> str:
     """Return why the cluster is not at full strength; empty if it is. A rolling deployment stops
     the next copy as soon as this one is ready, so this one must wait until that is safe."""
     if not members:
-        return NO_MAJORITY
+        return no_majority(copy)
     serving = copy.serving(others)
     voters = [address_of(member.peer_urls[0]) for member in members if not member.learner]
     for address in voters:
@@ -70,10 +76,3 @@ def _weakness(copy: LocalCopy, members: list[Member], others: Greetings) -> str:
                 f" {copy.orders.replace_after:g} seconds (replace_after)"
             )
     return "the cluster is adding a member" if len(voters) < copy.orders.members else ""
-
-
-def _set_aside(data: str) -> None:
-    """Move the data of a removed member out of the way. The most recent one is kept."""
-    if os.path.exists(data):
-        shutil.rmtree(f"{data}.removed", ignore_errors=True)
-        os.rename(data, f"{data}.removed")
