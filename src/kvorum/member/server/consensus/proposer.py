@@ -127,7 +127,7 @@ class Proposal:
 class Proposer:
     """Collects proposals, and keeps track of those that wait for a response.
 
-    ``wake`` is called when the first proposal of a batch arrives; the owner then calls
+    ``wake`` is called when the first proposal of a batch arrives; the owner, `RaftNode`, then calls
     `take_batch`. ``clock`` returns seconds since any starting point. While ``full`` is set,
     requests are refused because too much of the log is waiting to be applied.
 
