@@ -583,6 +583,7 @@ interface Certificate {
   file?: string;
   name?: string;
   ends?: string;
+  renews?: boolean;
 }
 
 interface DiagnoseRequest {
@@ -645,6 +646,7 @@ interface Finding {
   user?: string;
   address?: string;
   prefix?: string;
+  first?: string;
 }
 
 interface FullBackup {
