@@ -79,7 +79,23 @@ def test_only_lasting_credentials_of_the_store_are_saved(home: Home) -> None:
     ]
     assert os.stat(home.backup_variables).st_mode & 0o777 == 0o600
     os.environ.update(AWS_SESSION_TOKEN="d", AWS_REGION="e")
-    assert backups.choose(home, "s3://bucket").variables == {"AWS_REGION": "e"}
+    os.environ.update(AWS_ACCESS_KEY_ID="temporary")
+    assert backups.choose(home, "s3://bucket").variables == {
+        "AWS_ACCESS_KEY_ID": "a",
+        "AWS_SECRET_ACCESS_KEY": "b",
+        "AWS_REGION": "e",
+    }
+
+
+def test_the_files_of_a_service_cannot_mislead_root(home: Home, tmp_path: Path) -> None:
+    victim = tmp_path / "victim"
+    victim.write_text("untouched")
+    os.symlink(victim, f"{home.config}.part")
+    write(home.config, "backup-to: s3://bucket\n")
+    assert victim.read_text() == "untouched"
+    write(home.backup_variables, "LD_PRELOAD=evil.so\nAWS_REGION=e\n")
+    backups.choose(home, "s3://bucket")
+    assert "LD_PRELOAD" not in os.environ
 
 
 def test_other_settings_and_comments_stay(home: Home, tmp_path: Path) -> None:

@@ -54,7 +54,7 @@ def saved(home: Home) -> Setup:
     if not isinstance(values, dict) or not values.get(_TO):
         return Setup({}, {})
     settings = {name: values[name] for name in _SHARED if name in values}
-    return Setup(settings, read_variables(home.backup_variables))
+    return Setup(settings, _saved_variables(home))
 
 
 def receive(home: Home, setup: Setup) -> None:
@@ -66,8 +66,14 @@ def receive(home: Home, setup: Setup) -> None:
 
 def use_credentials(home: Home) -> None:
     """Add the archive's saved variables to the environment, which the sidecar inherits."""
-    saved_ones = read_variables(home.backup_variables).items()
-    os.environ.update({name: value for name, value in saved_ones if name.startswith(_ANY)})
+    os.environ.update(_saved_variables(home))
+
+
+def _saved_variables(home: Home) -> dict[str, str]:
+    # The service's user can edit the file, and root may be running this command. So the file must
+    # not be able to set variables such as PATH.
+    found = read_variables(home.backup_variables)
+    return {name: value for name, value in found.items() if name.startswith(_ANY)}
 
 
 def choose(home: Home, url: str) -> Setup:
@@ -79,7 +85,10 @@ def choose(home: Home, url: str) -> Setup:
         return Setup({}, {})
     setup = before
     if url:
-        setup = Setup(before.settings | {_TO: url}, _from_environment(url) or before.variables)
+        given = _from_environment(url)
+        # A shell that has only AWS_REGION must not delete the keys for the same archive.
+        kept = before.variables if url == before.url or not given else {}
+        setup = Setup(before.settings | {_TO: url}, kept | given)
     if setup.url:
         # An archive that is down must not prevent a restart, or the replacement of a member.
         _check(setup, connects=setup.url != before.url)

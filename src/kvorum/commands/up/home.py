@@ -6,6 +6,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.common.directories import durable_rename
@@ -123,7 +124,10 @@ def write(path: str, content: str) -> None:
     folder = os.path.dirname(path)
     os.makedirs(folder, mode=0o700, exist_ok=True)
     half = f"{path}.part"
-    with open(os.open(half, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+    # The directory's owner may have put a link there, which root must not write through.
+    with suppress(FileNotFoundError):
+        os.unlink(half)
+    with open(os.open(half, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         # If root edits the files of a service, the service's user must still be able to read them.
         owner = os.stat(folder)
         if os.geteuid() == 0 and owner.st_uid != 0:
