@@ -14,6 +14,7 @@ LEARNER_PATIENCE: Final = 10.0
 """How long a learner's copy may be silent, in seconds. It blocks all other replacements."""
 HURRIED_PATIENCE: Final = 3.0
 """How long a voter may be silent while another one is about to stop, in seconds."""
+AWAY: Final = "it has been away too long"
 
 
 class Seat(NamedTuple):
@@ -60,7 +61,7 @@ def next_change(
     is_overdue = longest.away >= (min(patience, HURRIED_PATIENCE) if leaving else patience)
     # Fill the seat of the previous one first. Otherwise, one spare could cost several members.
     if is_overdue and len(seats) >= members:
-        return SeatChange("remove", longest.address, longest.id, "it has been away too long")
+        return SeatChange("remove", longest.address, longest.id, AWAY)
     if is_overfull and leaving:
         heir = next((seat for seat in staying if not seat.away), None)
         if leaving[0].id == leader and heir is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 from functools import partial
 from typing import Final, NoReturn
 
@@ -13,7 +14,7 @@ from kvorum.client.errors import Error
 from kvorum.commands.copies.addresses import address_of, peer_url_of
 from kvorum.commands.copies.agreement import CopyStage, Greeting
 from kvorum.commands.copies.local import HURRY, ROUND, DirectClient, LocalCopy
-from kvorum.commands.copies.seats import Seat, SeatChange, next_change
+from kvorum.commands.copies.seats import AWAY, Seat, SeatChange, next_change
 from kvorum.commands.copies.waiting import no_majority
 from kvorum.commands.up.replacing import is_passing
 from kvorum.common.log import get_logger
@@ -77,9 +78,21 @@ class Steward:
         )
         # Call the spares back only if something depends on them.
         change = decide(copy.greeter.spares()) and decide(self._reachable_spares())
-        if change is not None:
+        if change is None:
+            return False
+        if change.reason == AWAY and self._works(change):
+            self._away_since.pop(change.id, None)
+        else:
             self._carry_out(client, change)
-        return change is not None
+        return True
+
+    def _works(self, change: SeatChange) -> bool:
+        """Whether a member is in contact with the majority, although its copy does not greet.
+        Anyone who can open connections can delay the greetings."""
+        with suppress(Error), DirectClient(self._copy.access, [change.address]) as client:
+            client.cluster.members()  # only a majority can confirm the list
+            return any(status.member == change.id for status in client.cluster.status())
+        return False
 
     def _own(self, members: list[Member]) -> Member | None:
         """Return this copy's member. Until its first start is complete, it has no name."""
