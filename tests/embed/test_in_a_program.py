@@ -249,6 +249,23 @@ def test_stop_reports_deleted_files(tmp_path: Path, files: str) -> None:
         member.stop()
 
 
+def test_a_path_that_goes_back_after_a_link(tmp_path: Path) -> None:
+    (tmp_path / "releases" / "1").mkdir(parents=True)
+    (tmp_path / "current").symlink_to(tmp_path / "releases" / "1")
+    embed.start(**settings(tmp_path) | {"data_dir": f"{tmp_path}/current/../data"}).stop()
+    assert (tmp_path / "releases" / "data" / "member").exists()
+
+
+def test_a_request_to_rejoin_that_is_meant_for_another_member(tmp_path: Path) -> None:
+    with embed.run(**settings(tmp_path)) as member, Client(member.client_url) as db:
+        db.put("a", "kept")
+        [own] = member.config.initial_advertise_peer_urls
+    (tmp_path / "data" / "joining-again").write_text(f"{own} http://127.0.0.1:1\n")
+    with embed.run(**settings(tmp_path)) as member, Client(member.client_url) as db:
+        assert db.get("a").text == "kept"
+    assert not (tmp_path / "data" / "joining-again").exists()
+
+
 def test_a_broken_logger_does_not_stop_the_member(tmp_path: Path) -> None:
     class Broken(logging.Logger):
         def isEnabledFor(self, level: int) -> bool:

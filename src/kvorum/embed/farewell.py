@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.common.config import ServerConfig
+from kvorum.common.config.paths import absolute
 from kvorum.common.failures import brief
 from kvorum.common.net.dialer import Dialer
 from kvorum.member.api.security import Security
@@ -104,7 +105,7 @@ class Farewell:
                 config.name,
                 [str(url) for url in (*config.advertise_client_urls, *config.listen_client_urls)],
                 [url for other in cluster.others() for url in other.peer_urls],
-                os.path.abspath(config.wal_path),
+                absolute(config.wal_path),
             )
 
     def _lock(self) -> bool:
@@ -175,7 +176,7 @@ def _classify(error: BaseException, config: ServerConfig) -> tuple[str, str]:
     if isinstance(error, CannotListen):
         return "PORT_IN_USE" if errno.EADDRINUSE in numbers else "CANNOT_LISTEN", error.address
     in_log = isinstance(error, WALError) and config.wal_dir
-    directory = os.path.abspath(config.wal_dir if in_log else config.data_dir)
+    directory = absolute(config.wal_dir if in_log else config.data_dir)
 
     def has(wanted: tuple[int, ...]) -> bool:
         # LMDB's exceptions contain only the text of the error number.
@@ -185,7 +186,7 @@ def _classify(error: BaseException, config: ServerConfig) -> tuple[str, str]:
     if has(_FULL):
         return "DISK_FULL", directory
     if isinstance(error, (DamagedDatabase, CorruptError, DamagedFile, *LOST_LOG)):
-        return "DAMAGED", os.path.abspath(config.data_dir)
+        return "DAMAGED", absolute(config.data_dir)
     with suppress(OSError):
         if isinstance(error, WALError | BackendError) and (
             shutil.disk_usage(directory).free < NO_SPACE

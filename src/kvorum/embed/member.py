@@ -299,11 +299,19 @@ class Member:
         await peering.listen(self._server, self._peers, peers, acceptor)
         self._server.start()
         self._presence = presence.Presence(self.config)
-        self._server.tasks.every(presence.INTERVAL, self._check_files)
+        self._server.tasks.spawn(self._watch_files(self._presence))
         if (Path(self.config.data_dir) / JOINING_AGAIN).exists():
             from kvorum.member.bootstrap.rejoin import become_voter
 
             self._server.tasks.spawn(become_voter(self._server, http))
+
+    async def _watch_files(self, files: presence.Presence) -> None:
+        # The check runs in a thread, because it blocks if the disk hangs.
+        loss = None
+        while loss is None:
+            await asyncio.sleep(presence.INTERVAL)
+            loss = await asyncio.to_thread(files.loss)
+        self.server.reactions.failed(loss)
 
     def _check_files(self) -> None:
         if self._presence is not None and (loss := self._presence.loss()) is not None:

@@ -10,6 +10,7 @@ import os
 from typing import Final
 
 from kvorum.common.config import ServerConfig
+from kvorum.common.config.paths import absolute
 from kvorum.member.backend import FILE_NAME
 
 INTERVAL: Final = 1.0
@@ -24,8 +25,8 @@ class Presence:
     """
 
     def __init__(self, config: ServerConfig) -> None:
-        self._database = os.path.abspath(os.path.join(config.snap_dir, FILE_NAME))
-        self._log = os.path.abspath(config.wal_path)
+        self._database = absolute(os.path.join(config.snap_dir, FILE_NAME))
+        self._log = absolute(config.wal_path)
         self._seen = {path: os.stat(path) for path in (os.path.dirname(self._database), self._log)}
 
     def loss(self) -> FileNotFoundError | None:

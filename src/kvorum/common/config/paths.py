@@ -26,24 +26,25 @@ _SOCKETS: Final = ("listen_client_urls", "listen_client_http_urls", "listen_metr
 def with_absolute_paths(config: ServerConfig) -> ServerConfig:
     """Return the settings with all paths resolved against the current working directory."""
     changed: dict[str, Any] = {
-        name: _absolute(getattr(config, name))
+        name: absolute(getattr(config, name))
         for name in (setting.attribute for setting in all_settings())
         if name.endswith(_PATH_ENDINGS) or name in _OTHER_PATHS
     }
     changed["log_outputs"] = tuple(
-        output if output in _STREAMS else _absolute(output) for output in config.log_outputs
+        output if output in _STREAMS else absolute(output) for output in config.log_outputs
     )
     changed["auth_token"] = _TOKEN_KEY.sub(
-        lambda option: option[1] + _absolute(option[2]), config.auth_token
+        lambda option: option[1] + absolute(option[2]), config.auth_token
     )
     for name in _SOCKETS:
         changed[name] = tuple(
-            URL(url.scheme, "", _absolute(url.socket_path)) if url.is_unix else url
+            URL(url.scheme, "", absolute(url.socket_path)) if url.is_unix else url
             for url in getattr(config, name)
         )
     return replace(config, **changed)
 
 
-def _absolute(path: str) -> str:
-    # `os.path.abspath` would remove "..", which changes the meaning after a symbolic link.
+def absolute(path: str) -> str:
+    """Return an absolute path. Unlike `os.path.abspath`, this keeps "..", whose meaning depends on
+    symbolic links."""
     return os.path.join(os.getcwd(), path) if path and not os.path.isabs(path) else path

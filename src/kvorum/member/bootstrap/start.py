@@ -51,10 +51,7 @@ async def bootstrap(
     """
     _refuse_home(config)
     places = Directories.make(config)
-    mark = Path(config.data_dir) / JOINING_AGAIN
-    # An operator writes the other members' URLs there: see `kvorum.member.bootstrap.rejoin`.
-    if mark.exists() and mark.stat().st_size:
-        raise LostLog(f"{mark} requests that the member join its cluster again")
+    _check_request_to_rejoin(config)
 
     async def identify() -> BootstrappedCluster:
         return await _identify(config, http, names or Names())
@@ -86,6 +83,22 @@ async def bootstrap(
     # flag.
     places.remember(forced=config.force_new_cluster)
     return booted
+
+
+def _check_request_to_rejoin(config: ServerConfig) -> None:
+    """Raise LostLog if an operator has written the other members' peer URLs to `JOINING_AGAIN`: see
+    `kvorum.member.bootstrap.rejoin`."""
+    mark = Path(config.data_dir) / JOINING_AGAIN
+    others = mark.read_text().split() if mark.exists() else []
+    if any(str(url) in others for url in config.initial_advertise_peer_urls):
+        # The command was pasted on the wrong machine, whose data the cluster may depend on.
+        lg.warn("ignored a request to join again that is for another member", path=str(mark))
+        mark.unlink()
+    elif others:
+        raise LostLog(
+            f"{mark} requests that the member join its cluster again; to keep its data instead,"
+            " delete that file"
+        )
 
 
 def _refuse_home(config: ServerConfig) -> None:
