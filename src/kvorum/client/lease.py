@@ -10,10 +10,11 @@ def now() -> float:
     """Return the time in seconds, by a clock that also counts while this machine is suspended,
     because the servers' clocks do. The ages of mirrors and the lifetimes of leases are measured
     with it."""
-    return time.clock_gettime(_CLOCK)
+    return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
 
 
-_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+# On macOS, CLOCK_MONOTONIC counts during a suspension. Windows has neither of these clocks.
+_CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 
 
 class Lease:

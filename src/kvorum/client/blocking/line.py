@@ -23,7 +23,7 @@ from kvorum.common.h2.client.connection import (
 from kvorum.common.h2.core.limits import Limits
 from kvorum.common.h2.core.status import RpcError
 from kvorum.common.net.keepalive import keep_alive
-from kvorum.common.net.urls import URL
+from kvorum.common.net.urls import NO_UNIX_SOCKETS, URL
 
 if TYPE_CHECKING:
     from kvorum.common.net.credentials import Credentials
@@ -62,9 +62,7 @@ class Line:
         self._core = ClientConnection(limits, _nothing, monotonic(), self)
         self._patience = 0.0
         """The socket's timeout, in seconds."""
-        # Not ``select.select``, which fails in programs with more than 1,024 open files.
-        self._poll = select.poll()
-        self._poll.register(self._socket, select.POLLIN)
+        self._readable = _readiness(self._socket)
         self.is_free = False
         """Whether the connection can be used for another call."""
         try:
@@ -83,7 +81,7 @@ class Line:
         """Process what has arrived while the connection was idle. Return False if the server has
         closed it."""
         try:
-            while self._poll.poll(0):
+            while self._readable(0):
                 self._receive(monotonic() + CONNECT_TIME)
         except (Late, Broken):
             return False
@@ -209,6 +207,17 @@ class Line:
     def lost(self, core: Any) -> None: ...
 
 
+def _readiness(sock: socket.socket) -> Callable[[float], object]:
+    """Return a function that, when called with a timeout of 0, returns a true value if the socket
+    has data to read or was closed."""
+    if not hasattr(select, "poll"):  # Windows, whose ``select`` accepts any socket
+        return lambda timeout: select.select([sock], [], [], timeout)[0]
+    # Elsewhere, ``select`` fails in programs with more than 1,024 open files.
+    poller = select.poll()
+    poller.register(sock, select.POLLIN)
+    return poller.poll
+
+
 def _meant(error: OSError) -> Late | Broken:
     """Return what a socket's error means. An error that a signal handler has raised in the
     meantime, such as a time limit, is raised unchanged."""
@@ -232,6 +241,8 @@ def _connect(url: URL, credentials: Credentials | None, until: float) -> socket.
     # With a timeout of 0, a socket does not wait at all, and connecting would fail immediately.
     timeout = max(until - monotonic(), 0.001)
     if url.is_unix:
+        if not hasattr(socket, "AF_UNIX"):
+            raise OSError(NO_UNIX_SOCKETS)
         opened = socket.socket(socket.AF_UNIX)
     else:
         # For an ASCII name given as bytes, Python does not load its tables for international names.

@@ -14,7 +14,7 @@ from kvorum.common.net.credentials import Credentials
 from kvorum.common.net.keepalive import keep_alive
 from kvorum.common.net.tls.context import OPENED
 from kvorum.common.net.tls.rules import Rules
-from kvorum.common.net.urls import URL, to_look_up
+from kvorum.common.net.urls import NO_UNIX_SOCKETS, URL, to_look_up
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
 
@@ -64,6 +64,8 @@ class Dialer:
         if credentials is not None:
             name = credentials.rules.server_name or url.host or "localhost"
         if url.is_unix:
+            if not hasattr(socket, "AF_UNIX"):
+                raise OSError(NO_UNIX_SOCKETS)
             # The event loop creates this socket itself, so its descriptor is not known here.
             OPENED.set(-1)
             _, protocol = await loop.create_unix_connection(

@@ -19,6 +19,9 @@ _HOST_PORT: Final = re.compile(
 """As in Go, a host may contain any letters, but no escapes. An IPv6 address may end with a zone,
 such as ``%25eth0``."""
 
+NO_UNIX_SOCKETS: Final = "this system does not support Unix sockets: connect to host:port instead"
+"""The reason why a ``unix://`` address cannot be used on Windows."""
+
 
 class URL(NamedTuple):
     """A parsed URL. `netloc` is ``host:port``, or everything before the path for a Unix socket."""

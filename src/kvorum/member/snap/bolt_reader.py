@@ -1,11 +1,11 @@
 """Reads a bolt file bucket by bucket, one page at a time, without trusting its content.
 
-Any damage to a file raises `BoltError`, never an assertion.
+Any damage to a file raises `BoltError`, never an assertion. The client reads the revision of a
+backup with this module, so it must also work on Windows.
 """
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import suppress
@@ -94,13 +94,9 @@ class BoltFile:
         self.path = Path(path)
         self.pages_read = _META_PAGES
         """The number of pages read so far, including overflow pages."""
-        self._fd = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
+        self._fd = os.open(self.path, os.O_RDONLY | getattr(os, "O_BINARY", 0))
         try:
-            try:
-                fcntl.flock(self._fd, (fcntl.LOCK_EX if alone else fcntl.LOCK_SH) | fcntl.LOCK_NB)
-            except BlockingIOError:
-                use = "open" if alone else "open for writing"
-                raise BoltLocked(self.path, f"{use} in another process") from None
+            self._lock(alone)
             self.size = os.fstat(self._fd).st_size
             self.meta = self._find_meta()
             self._check_meta()
@@ -209,6 +205,23 @@ class BoltFile:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def _lock(self, alone: bool) -> None:
+        try:
+            import fcntl
+        except ImportError:  # Windows, where only a client reads a file that it has just written
+            return
+        try:
+            fcntl.flock(self._fd, (fcntl.LOCK_EX if alone else fcntl.LOCK_SH) | fcntl.LOCK_NB)
+        except BlockingIOError:
+            use = "open" if alone else "open for writing"
+            raise BoltLocked(self.path, f"{use} in another process") from None
+
+    def _pread(self, size: int, offset: int) -> bytes:
+        if hasattr(os, "pread"):
+            return os.pread(self._fd, size, offset)
+        os.lseek(self._fd, offset, os.SEEK_SET)
+        return os.read(self._fd, size)
+
     # The metas, and the tree of the buckets.
 
     def _find_meta(self) -> Meta:
@@ -243,7 +256,7 @@ class BoltFile:
 
     def _meta_at(self, offset: int) -> Meta:
         """Return the meta on the page at ``offset``. Raises ValueError if there is none."""
-        meta = decode_meta(os.pread(self._fd, META_SIZE, offset + PAGE_HEAD.size))
+        meta = decode_meta(self._pread(META_SIZE, offset + PAGE_HEAD.size))
         if offset not in (0, meta.page_size):
             raise ValueError(f"the meta at offset {offset} has page size {meta.page_size}")
         return meta
@@ -428,7 +441,7 @@ class BoltFile:
         return _Page(page, flags, count, data)
 
     def _read(self, offset: int, length: int) -> bytes:
-        data = os.pread(self._fd, length, offset)
+        data = self._pread(length, offset)
         # Another process may truncate the file in the meantime.
         if len(data) < length:
             raise BoltError(self.path, f"the file was truncated to {offset + len(data)} bytes")

@@ -134,6 +134,8 @@ class OpeningContext(ssl.SSLContext):
 def send_alert(fd: int, alert: bytes) -> None:
     """Write the alert to the socket immediately, bypassing the event loop. -1 means an unknown
     socket."""
+    if os.name == "nt":  # sockets are not files there, so the number could be that of any file
+        return
     # The other side may have disconnected, or may not read.
     with suppress(OSError):
         os.write(fd, alert)

@@ -102,7 +102,9 @@ def _blocks(path: str, kind: str, is_wanted: Callable[[str], bool]) -> list[PemB
 @contextmanager
 def _as_file(text: bytes) -> Iterator[str]:
     """Yield a path from which OpenSSL can read this text once. A private key must not be written to
-    disk for this."""
+    disk for this. Raises OSError on Windows, where pipes have no such path."""
+    if os.name == "nt":
+        raise OSError("cannot pass a pipe to OpenSSL")
     reading, writing = os.pipe()
     try:
         with open(writing, "wb") as file:
