@@ -116,6 +116,7 @@ async def test_streams_of_those_who_insist_end_when_there_is_no_leader_for_long(
         streams["does not"].cancel()
 
 
+@pytest.mark.plain
 @story
 async def test_a_call_that_ends_while_its_caller_is_looked_up_has_no_handler(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

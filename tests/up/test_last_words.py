@@ -43,9 +43,10 @@ def peers_on_file(machine: Machine) -> list[str]:
     return speaker.peers if speaker else []
 
 
-def until_doctor_says(machine: Machine, text: str) -> str:
+def until_doctor_says(machine: Machine, text: str, *, without: str = "\0") -> str:
     def said() -> str | None:
-        return found if text in (found := machine.doctor()) else None
+        found = machine.doctor()
+        return found if text in found and without not in found else None
 
     return wait_for(said, f"{text!r} from doctor on {machine.name}", timeout=SECONDS)
 
@@ -87,4 +88,5 @@ def test_a_full_disk_then_a_lost_port_then_a_kill(machines: Machines, disk: Path
     assert "already in use" in twin.fails()
     first.stop(signal.SIGKILL)
     for machine in (first, second, third):
-        assert "stopped because" not in until_doctor_says(machine, "not responding")
+        # A member reuses its last diagnosis for a second.
+        until_doctor_says(machine, "not responding", without="stopped because")
