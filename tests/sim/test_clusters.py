@@ -18,7 +18,7 @@ from sim.plan import Plan
 from sim.run import Report, run
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-SEEDS = (4, 5, 13, 16)
+SEEDS = (4, 7, 13, 16)
 """Together they have every kind of fault that the tests below look for."""
 
 QUICK_BUGS = [
