@@ -22,6 +22,7 @@ from sim import verdicts, words
 from sim.calls import Outcome
 from sim.clients import RETRY, TIMEOUT, Caller, Compactor, KVClient, Records
 from sim.cluster import Cluster
+from sim.disk import PowerCut
 from sim.doors import Door
 from sim.leases import LeaseClient, judge
 from sim.limits import TooLong, computing
@@ -33,7 +34,7 @@ from sim.process import Process
 from sim.rot import Rot
 from sim.substitute import simulated
 from sim.watchers import Watcher
-from sim.world import World
+from sim.world import World, with_loop, without_loop
 
 HEALING: Final = 30.0
 """Seconds within which a healed cluster has to serve at every member, and agree."""
@@ -144,7 +145,7 @@ class Run:
                 for step in (self._live, self._heal, self._judge):
                     if not self.wrong:
                         step()
-        except (Exception, TooLong):
+        except (Exception, TooLong, PowerCut):
             self._complain(f"the simulation itself failed:\n{traceback.format_exc()}")
         records = self.records
         return Report(
@@ -360,6 +361,17 @@ class Run:
         if not self.wrong:
             self.cluster.ledger.complain(text)
 
+    def _scrub(self, member: Member) -> None:
+        """Let a member read all its records, as its periodic check would. Only its own process can
+        repair a damaged record that no client has read."""
+        assert member.process is not None
+        assert member.server is not None
+        with_loop(member.process, self.world)
+        try:
+            member.server.state.backend.range("key", b"", None)
+        finally:
+            without_loop(self.world)
+
     def _judge(self) -> None:
         """Every property that is one of the whole run."""
         cluster, book = self.cluster, self.cluster.ledger.book
@@ -367,6 +379,8 @@ class Run:
         watches = [watch for watcher in self.watchers for watch in watcher.watches]
         holds = [hold for client in self.leases for hold in client.holds]
         happened = verdicts.what_happened(book.records)
+        for member in members:
+            self._scrub(member)
         findings = [
             *verdicts.has_all(members, self.records.acknowledged),
             *verdicts.equal_states(members),
