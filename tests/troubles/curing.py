@@ -17,8 +17,9 @@ PATIENCE: Final = 25.0
 _DO: Final = re.compile(r"^\s+do: (?P<command>.*?)(?:\s+\(on (?P<on>[^()]*)\))?$")
 _LOOKS: Final = re.compile(r"(systemctl status|journalctl|du|ss|nft|kvorumutl verify) ")
 """Commands that only show something. Their exit code is a result, not a failure."""
-_NOT_YET: Final = "can only promote a learner member which is in sync"
-"""etcd's error for a new member that is still copying data. The operator tries again."""
+_NOT_YET: Final = re.compile("can only promote a learner member which is in sync|Try again in 5 s")
+"""The errors for a member that is still copying data, or has just started. The operator tries
+again."""
 STARTS: Final = re.compile(r"(^|[;&|] |[(])(\w+=\S+ )*kvorum( |$)")
 """Commands that run a member in the terminal, and so never exit."""
 
@@ -110,7 +111,7 @@ class Operator:
         else:
             command.wait()
         end = monotonic() + PATIENCE
-        while _NOT_YET in command.output and monotonic() < end:
+        while _NOT_YET.search(command.output) and monotonic() < end:
             command = machine.start(line).wait()
         allowed = range(126) if _LOOKS.match(line) else (None, 0)
         assert command.code in allowed, f"`{line}` exited with {command.code}:\n{command.output}"

@@ -179,6 +179,9 @@ class Machine:
 
     def power_off(self) -> None:
         """End all processes, and discard the disk."""
+        # Closing sockets keep the network namespace alive, and it would refuse connections.
+        if self.address and self._power.poll() is None:
+            self.start("ip link set eth0 down").wait()
         self._power.communicate()
 
 
