@@ -120,6 +120,8 @@ class Session:
         """Keys that this client announces, and that its other calls must not write."""
         self.endpoint = self.endpoints[0]
         """The server that calls currently go to."""
+        self._preferred: Endpoint | None = None
+        """The server on this machine, if `redirect` has named one."""
         self._cluster = 0
         self._wants_token = bool(settings.user) and not settings.token
         self.login_failure: RpcError | None = None
@@ -278,7 +280,13 @@ class Session:
         """Use these servers of the same cluster from now on, starting with the first."""
         present = {one.url: one for one in self.endpoints if one.is_given}
         self.endpoints = [present.get(url) or Endpoint(url, is_given=True) for url in urls]
-        self.endpoint = self.endpoints[0]
+        self.endpoint = self._preferred = self.endpoints[0]
+
+    def time_out(self, endpoint: Endpoint) -> None:
+        """Return to the preferred server, because another one has used up a call's time. The call
+        before may only have failed because of an election, and the next server may hang, too."""
+        if self._preferred is not None and endpoint is not self._preferred:
+            self.endpoint = self._preferred
 
     def leave(self, endpoint: Endpoint) -> None:
         """Move on to the next server, because this one has failed."""
@@ -412,6 +420,8 @@ class Attempts:
         undone = is_undone(error)
         self._doubtful |= not undone
         failure = error, self._endpoint
+        if left <= 0 and self._at is None:
+            session.time_out(self._endpoint)
         if left <= 0 or self._at is not None or not (method.repeatable or undone):
             raise self._final(method, *(self._telling or failure)) from None
         self._endpoint = session.endpoint
