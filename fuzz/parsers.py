@@ -11,6 +11,8 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from kvorum.common.bolt.errors import BoltError
+from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.h2.core.frames import ConnectionFault
 from kvorum.common.h2.core.hpack import HpackDecoder
 from kvorum.common.pb import etcdserverpb as pb
@@ -20,8 +22,6 @@ from kvorum.member.api.gateway.jsonpb import END, JsonError, fill, read_first
 from kvorum.member.api.gateway.websocket import SocketReader
 from kvorum.member.peer.msgapp_codec import MsgAppDecoder
 from kvorum.member.raft.errors import DecodeError as RaftDecodeError
-from kvorum.member.snap.bolt_reader import BoltFile
-from kvorum.member.snap.errors import BoltError
 from kvorum.member.wal.decoder import Decoder as LogDecoder
 from kvorum.member.wal.decoder import SegmentSource
 from kvorum.member.wal.errors import WALError

@@ -11,8 +11,8 @@ import pytest
 from backup.histories import History
 from tools.utl_kit import Kvorumutl
 
+from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.pb import mvccpb
-from kvorum.member.snap.bolt_reader import BoltFile
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.names import Backup, BackupKind
 from kvorum.sidecar.backup.packing import packed

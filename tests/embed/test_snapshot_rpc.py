@@ -13,13 +13,13 @@ from support.loops import until
 from support.rpc import COMPACT, HASH_KV, LEASE_GRANT
 
 from kvorum.common import errors
+from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.errors import Code
 from kvorum.common.h2.client.calls import StreamCall
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.api.rpc import snapshot as snapshot_module
 from kvorum.member.backend import Backend
 from kvorum.member.mvcc.store import Store
-from kvorum.member.snap.bolt_reader import BoltFile
 from kvorum.member.snap.convert import convert_bolt
 
 SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"

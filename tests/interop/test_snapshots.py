@@ -30,8 +30,8 @@ from support.rpc import (
     Rpc,
 )
 
+from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.snap.bolt_reader import BoltFile
 
 MEMBER_ADD = Rpc("/etcdserverpb.Cluster/MemberAdd", pb.MemberAddRequest, pb.MemberAddResponse)
 ALL = {"key": b"\0", "range_end": b"\0"}

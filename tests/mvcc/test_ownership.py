@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.types import LeaseID
 from kvorum.member.backend import Backend, Bucket
 from kvorum.member.backend.bucket import INDEX_OWNER
@@ -15,7 +16,6 @@ from kvorum.member.backend.hash import hash_view
 from kvorum.member.mvcc import stored
 from kvorum.member.mvcc.store import Store
 from kvorum.member.snap.bolt_export import BoltExport
-from kvorum.member.snap.bolt_reader import BoltFile
 from kvorum.member.snap.convert import write_bolt
 
 NO_LEASE = LeaseID(0)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from support.loops import story, until
 
+from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.helpers import Helper
 from kvorum.common.types import Index, Term
 from kvorum.member.backend import Backend, BackendError, ReadView, ViewLostError
@@ -19,7 +20,6 @@ from kvorum.member.server.apply.meta import write_applied
 from kvorum.member.server.snapshots import dbsnapshot, dbsources
 from kvorum.member.server.snapshots.dbsnapshot import OpenDatabase, open_database
 from kvorum.member.snap.bolt_export import BoltExport
-from kvorum.member.snap.bolt_reader import BoltFile
 
 RECORDS = {i.to_bytes(8, "big") + b"_" + bytes(8): b"%d" % i * 40 for i in range(20_000)}
 

@@ -12,10 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from snap.bolt_layout import read_bolt
 
-from kvorum.member.snap.bolt import decode_meta, fnv1a
-from kvorum.member.snap.bolt_reader import BoltFile
+from kvorum.common.bolt.errors import BoltError
+from kvorum.common.bolt.layout import decode_meta, fnv1a
+from kvorum.common.bolt.reader import BoltFile
 from kvorum.member.snap.bolt_writer import write_buckets
-from kvorum.member.snap.errors import BoltError
 
 PAGE = 4096
 Content = dict[bytes, dict[bytes, bytes]]

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.common.bolt.errors import BoltLocked
+from kvorum.common.bolt.reader import BoltFile, Damage
 from kvorum.member.backend import Bucket
 from kvorum.member.snap import bolt_edit
 from kvorum.member.snap.bolt_edit import change_bolt
-from kvorum.member.snap.bolt_reader import BoltFile, Damage
 from kvorum.member.snap.bolt_writer import write_buckets
-from kvorum.member.snap.errors import BoltLocked
 
 KEYS = [(b"%06d" % i, b"v" * 100) for i in range(2000)]
 

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.common.bolt.errors import BoltError
 from kvorum.member.backend import Backend, Bucket
 from kvorum.member.snap import convert
 from kvorum.member.snap.bolt_writer import write_buckets
 from kvorum.member.snap.convert import convert_bolt, remove_partial
-from kvorum.member.snap.errors import BoltError
 
 REVISIONS = [(i.to_bytes(8, "big") + b"_" + bytes(8), b"record %d" % i) for i in range(5000)]
 CONTENT = {

@@ -15,9 +15,9 @@ from support.rpc import DELETE_RANGE, LEASE_GRANT, PUT, Client
 from support.v2store import read_store
 from support.wait import wait_for
 
+from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import mvccpb
-from kvorum.member.snap.bolt_reader import BoltFile
 from kvorum.member.snap.bolt_writer import write_buckets
 from kvorum.member.snap.snapshotter import SnapshotFiles
 from kvorum.member.wal.reading import latest_snapshot, read_log

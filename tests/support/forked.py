@@ -40,7 +40,7 @@ _LATER: Final = (
     "kvorum.client",
     "kvorum.common.net.tls.acceptor",
     "kvorum.member.bootstrap.restart",
-    "kvorum.member.snap.bolt",
+    "kvorum.common.bolt.layout",
     "yaml",
 )
 """What a member imports only once it is asked for it."""

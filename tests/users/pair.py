@@ -13,10 +13,10 @@ from support.member import Member, MemberFactory, start_all
 from support.rpc import Client, Reply
 from users.cases import GRANTS, PASSWORD, USERS, Case
 
+from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.pb import authpb
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.api.methods import METHODS, MethodKind
-from kvorum.member.snap.bolt_reader import BoltFile
 
 FLAGS: Final = ["--bcrypt-cost=4", "--unsafe-no-fsync", "--log-level=error"]
 _AUTH: Final = "/etcdserverpb.Auth/"

@@ -14,6 +14,7 @@ from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import Unavailable, explained
 from kvorum.client.methods import SNAPSHOT
 from kvorum.client.plans.keys import View
+from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.directories import durable_rename
 from kvorum.common.h2.client.calls import StreamCall
 from kvorum.common.h2.core.status import RpcError
@@ -84,8 +85,6 @@ async def _receive(
 
 def _check(path: Path) -> int:
     """Return the revision of a backup. Raises Unavailable if it was damaged in transit."""
-    from kvorum.member.snap.bolt_reader import BoltFile
-
     left = path.stat().st_size - _HASH
     digest = hashlib.sha256()
     with open(path, "rb") as file:

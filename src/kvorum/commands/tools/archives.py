@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from kvorum.commands.tools.errors import BAD_ARGUMENTS, Failure
 from kvorum.commands.tools.options import Invocation
 from kvorum.commands.tools.progress import Bar
-from kvorum.member.snap.errors import BoltError
+from kvorum.common.bolt.errors import BoltError
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.assembled import AssembledView
 from kvorum.sidecar.backup.errors import ArchiveError, BackupError, NotCovered

@@ -12,10 +12,10 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
+from kvorum.common.bolt.layout import NO_FREELIST, Meta
+from kvorum.common.bolt.reader import BoltFile
 from kvorum.member.backend import Bucket
 from kvorum.member.backend.database import BucketWrites
-from kvorum.member.snap.bolt import NO_FREELIST, Meta
-from kvorum.member.snap.bolt_reader import BoltFile
 from kvorum.member.snap.bolt_tree import BoltTree, WrittenPages, meta_number, meta_page, put_root
 
 

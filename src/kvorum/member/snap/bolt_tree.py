@@ -15,8 +15,7 @@ from itertools import accumulate, chain, repeat
 from operator import add, lt, sub
 from typing import Final
 
-from kvorum.common.types import Item
-from kvorum.member.snap.bolt import (
+from kvorum.common.bolt.layout import (
     BRANCH,
     BRANCH_ELEMENT,
     BUCKET_FLAG,
@@ -31,6 +30,7 @@ from kvorum.member.snap.bolt import (
     PAGE_HEAD,
     Meta,
 )
+from kvorum.common.types import Item
 
 FIRST_PAGE: Final = 2
 """The first page after the two metas."""

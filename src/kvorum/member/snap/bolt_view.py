@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Final
 
+from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.types import Item
-from kvorum.member.snap.bolt_reader import BoltFile
 
 CHUNK: Final = 2000
 """The number of records to read at a time when searching for one."""

@@ -7,15 +7,15 @@ from itertools import chain
 from operator import itemgetter
 from pathlib import Path
 
+from kvorum.common.bolt.errors import BoltError
+from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.types import Item
 from kvorum.member.backend import Bucket
 from kvorum.member.backend.bucket import etcds_items
 from kvorum.member.backend.bulk import BucketItems, write_database
 from kvorum.member.backend.database import LOCK_SUFFIX
 from kvorum.member.backend.view import DatabaseView
-from kvorum.member.snap.bolt_reader import BoltFile
 from kvorum.member.snap.bolt_writer import write_buckets
-from kvorum.member.snap.errors import BoltError
 
 REVISION_SIZES = frozenset((17, 18))
 """The length of the keys in bucket ``key``: 17 bytes for a revision, or 18 if it is a deletion."""

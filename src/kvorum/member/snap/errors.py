@@ -1,4 +1,4 @@
-"""The errors of snapshot files and bolt files. Each contains the file and the reason."""
+"""The errors of snapshot files. Each contains the file and the reason."""
 
 from __future__ import annotations
 
@@ -20,18 +20,3 @@ class NoSnapshot(SnapError):
 
 class BrokenSnapshot(SnapError):
     """Raised when a snapshot file is empty, truncated, damaged or unreadable."""
-
-
-class BoltError(Exception):
-    """Raised when a bolt file is invalid. ``page`` is the number of the damaged page, if known."""
-
-    def __init__(self, path: Path, why: str, *, page: int | None = None) -> None:
-        self.path = path
-        self.why = why
-        self.page = page
-        place = f"{path}" if page is None else f"{path}: page {page}"
-        super().__init__(f"bolt: {place}: {why}")
-
-
-class BoltLocked(BoltError):
-    """Raised when another process has the bolt file open for writing."""

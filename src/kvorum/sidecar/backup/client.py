@@ -24,6 +24,7 @@ from kvorum.client.errors import Compacted, Error
 from kvorum.client.methods import HASH_KV, RANGE, STATUS, TIME_TO_LIVE, Method
 from kvorum.client.plans.keys import View
 from kvorum.client.session import Endpoint
+from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.pb import backuppb as pb
 from kvorum.common.pb import etcdserverpb
 from kvorum.common.types import Item, Revision
@@ -31,7 +32,6 @@ from kvorum.member.mvcc.at_rest import compacted
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.member.mvcc.kv import encode_tombstone
 from kvorum.member.mvcc.revision import before, main_of, rev_key, tombstone_key
-from kvorum.member.snap.bolt_reader import BoltFile
 from kvorum.member.snap.bolt_view import BoltView
 from kvorum.sidecar.backup.errors import BackupError
 from kvorum.sidecar.backup.increment import UNKNOWN_TTL, Taken, checksum

@@ -8,9 +8,9 @@ from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Final
 
+from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.log import get_logger
 from kvorum.common.pb import backuppb as pb
-from kvorum.member.snap.bolt_reader import BoltFile
 from kvorum.member.snap.bolt_view import BoltView
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.assembled import AssembledView

@@ -16,11 +16,11 @@ from pathlib import Path
 from threading import Event
 from typing import Final
 
+from kvorum.common.bolt.errors import BoltError
 from kvorum.common.helpers import NETWORK_PATIENCE, HelperHangs, run
 from kvorum.common.log import get_logger
 from kvorum.member.mvcc.at_rest import hash_at
 from kvorum.member.mvcc.hash import KeyValueHash
-from kvorum.member.snap.errors import BoltError
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.errors import ArchiveError, BackupError, FailedTest, NotCovered
 from kvorum.sidecar.backup.listing import look

@@ -13,6 +13,8 @@ from kvorum.commands.tools.utl.databases import MetaRecords, open_source
 from kvorum.commands.tools.utl.digest import Digest, has_digest
 from kvorum.commands.tools.utl.files import patiently
 from kvorum.commands.tools.utl.findings import Findings
+from kvorum.common.bolt.errors import BoltError, BoltLocked
+from kvorum.common.bolt.reader import BoltFile, Damage
 from kvorum.common.gotext import size_text
 from kvorum.common.pb import authpb, leasepb, mvccpb
 from kvorum.common.types import Item
@@ -21,8 +23,6 @@ from kvorum.member.backend.image import is_image
 from kvorum.member.membership import ClusterMember
 from kvorum.member.mvcc.revision import REV_KEY_LEN, SEPARATOR, main_of
 from kvorum.member.server.apply.meta import read_applied
-from kvorum.member.snap.bolt_reader import BoltFile, Damage
-from kvorum.member.snap.errors import BoltError, BoltLocked
 
 _CHUNK: Final = 500
 

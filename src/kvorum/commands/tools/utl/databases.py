@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvorum.commands.tools.utl.files import patiently
+from kvorum.common.bolt.reader import BoltFile
 from kvorum.common.directories import durable_rename
 from kvorum.common.types import Item
 from kvorum.member.backend import Bucket, CorruptError, LockedError
@@ -22,7 +23,6 @@ from kvorum.member.backend.foreign import foreign_view
 from kvorum.member.backend.image import image_size, is_image
 from kvorum.member.backend.view import DatabaseView
 from kvorum.member.snap.bolt_edit import change_bolt
-from kvorum.member.snap.bolt_reader import BoltFile
 from kvorum.member.snap.bolt_view import BoltView
 from kvorum.member.snap.convert import convert_bolt, remove_partial, write_bolt
 from kvorum.member.snap.snapshotter import TEMPORARY_PREFIX

@@ -11,8 +11,9 @@ from typing import Final, TypeVar
 
 from kvorum.commands.tools.errors import Failure
 from kvorum.common import log
+from kvorum.common.bolt.errors import BoltError, BoltLocked
 from kvorum.member.backend import FILE_NAME, BackendError, LockedError
-from kvorum.member.snap.errors import BoltError, BoltLocked, SnapError
+from kvorum.member.snap.errors import SnapError
 from kvorum.member.wal.errors import WALError
 
 T = TypeVar("T")

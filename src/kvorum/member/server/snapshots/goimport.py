@@ -45,8 +45,8 @@ def import_go_database(
         Interrupted: ``stopping`` has returned true.
     """
     # Needed only for etcd databases.
+    from kvorum.common.bolt.errors import BoltError
     from kvorum.member.snap.convert import convert_bolt, remove_partial
-    from kvorum.member.snap.errors import BoltError
 
     assert source != target, source
     unfinished = target.with_name(target.name + ".import")

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.common import failpoint
+from kvorum.common.bolt.errors import BoltError
 from kvorum.common.directories import fsync_directory
 from kvorum.common.log import get_logger
 from kvorum.common.telemetry import Gauge
@@ -33,7 +34,7 @@ from kvorum.member.backend import FILE_NAME, Backend, Bucket, CorruptError
 from kvorum.member.backend.image import image_value, is_image
 from kvorum.member.raft.types import Snapshot
 from kvorum.member.server.snapshots.goimport import made_usable
-from kvorum.member.snap.errors import BoltError, SnapError
+from kvorum.member.snap.errors import SnapError
 from kvorum.member.snap.snapshotter import SnapshotFiles
 
 CONVERTED: Final = "tmp-" + FILE_NAME
@@ -207,7 +208,7 @@ def _index_of(database: Path) -> Index:
     if is_image(database):
         value = image_value(database, Bucket.META, key)
     else:
-        from kvorum.member.snap.bolt_reader import BoltFile
+        from kvorum.common.bolt.reader import BoltFile
 
         with BoltFile(database) as file:
             value = dict(file.items(Bucket.META.value.encode())).get(key)

@@ -13,8 +13,8 @@ from itertools import chain
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
-from kvorum.common.types import Item
-from kvorum.member.snap.bolt import (
+from kvorum.common.bolt.errors import BoltError, BoltLocked
+from kvorum.common.bolt.layout import (
     BRANCH,
     BRANCH_ELEMENT,
     BUCKET_FLAG,
@@ -30,7 +30,7 @@ from kvorum.member.snap.bolt import (
     Meta,
     decode_meta,
 )
-from kvorum.member.snap.errors import BoltError, BoltLocked
+from kvorum.common.types import Item
 
 MAX_DEPTH: Final = 48
 """The maximum depth of a tree.
@@ -129,7 +129,7 @@ class BoltFile:
 
     def bucket_values(self) -> dict[bytes, bytes]:
         """Return the values of the buckets in the root tree, by name (see
-        `kvorum.member.snap.bolt`)."""
+        `kvorum.common.bolt.layout`)."""
         # The second number is the bucket's sequence, which etcd never uses.
         return {n: BUCKET_HEAD.pack(b.root, 0) + b.inline for n, b in self._buckets.items()}
 

@@ -1,0 +1,5 @@
+"""Reads bolt files, the format of etcd's databases and backups.
+
+``layout`` defines the pages, and ``reader`` reads them. The client needs both to find the revision
+of a backup. Only the server writes such files, with `kvorum.member.snap`.
+"""

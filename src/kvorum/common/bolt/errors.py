@@ -1,0 +1,20 @@
+"""The errors of bolt files. Each contains the file and the reason."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+
+class BoltError(Exception):
+    """Raised when a bolt file is invalid. ``page`` is the number of the damaged page, if known."""
+
+    def __init__(self, path: Path, why: str, *, page: int | None = None) -> None:
+        self.path = path
+        self.why = why
+        self.page = page
+        place = f"{path}" if page is None else f"{path}: page {page}"
+        super().__init__(f"bolt: {place}: {why}")
+
+
+class BoltLocked(BoltError):
+    """Raised when another process has the bolt file open for writing."""
