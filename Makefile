@@ -18,12 +18,13 @@ install = { $(UV) $(1) || $(PIP) $(1); }
 
 # Install only what a member needs, without the tests and the compiler. Then create bytecode, like a normal
 # installation, even if PYTHONDONTWRITEBYTECODE is set.
-$(VENV)/.runs: pyproject.toml requirements.lock
+PROJECT := pyproject.toml setup.py server/pyproject.toml requirements.lock
+$(VENV)/.runs: $(PROJECT)
 	@echo "Installing Kvorum in $(VENV). This takes about 15 seconds."
 	@$(PYTHON) -m venv $(VENV)
 	@$(PIP) uv
 	@$(call install,setuptools) # the version in a new environment may be too old for pyproject.toml
-	@export KVORUM_COMPILE=0; $(call install,--no-build-isolation -e .)
+	@export KVORUM_COMPILE=0; $(call install,--no-build-isolation -e . -e server)
 	@$(BIN)/python -m compileall -q -j0 src/kvorum
 	@touch $@
 
@@ -34,9 +35,9 @@ $(VENV)/.ready: $(VENV)/.runs
 	@touch $@
 
 # Compile the hot modules in place. Without a C compiler, they run as plain Python, as in the tests.
-$(VENV)/.compiled: $(VENV)/.ready setup.py $(shell find src/kvorum -name '*.py')
+$(VENV)/.compiled: $(VENV)/.ready server/setup.py $(shell find src/kvorum -name '*.py')
 	@echo "Compiling the performance-critical modules. This takes about 2 minutes on 2 cores."
-	@$(BIN)/python setup.py --quiet build_ext --inplace
+	@$(BIN)/python server/setup.py --quiet build_ext --inplace
 	@$(BIN)/python -m compileall -q -j0 src/kvorum
 	@touch $@
 
@@ -89,11 +90,11 @@ test-second: $(VENV)/.ready
 		$(addprefix tests/,tls gateway client embed) --ignore=tests/client/promises
 
 $(VENV)-%/.ready: BIN = $(@D)/bin
-$(VENV)-%/.ready: pyproject.toml requirements.lock
+$(VENV)-%/.ready: $(PROJECT)
 	@echo "Installing Kvorum and its tests for Python $*. This takes about 20 seconds."
 	@$(PYTHON) -m venv $(@D)
 	@$(call install,setuptools)
-	@export KVORUM_COMPILE=0; $(call install,--no-build-isolation -e .)
+	@export KVORUM_COMPILE=0; $(call install,--no-build-isolation -e . -e server)
 	@$(call install,-r requirements.lock)
 	@touch $@
 
@@ -142,7 +143,7 @@ check-ui:
 check-docs: docs
 
 check-mypyc:
-	KVORUM_COMPILE=1 $(BIN)/python setup.py --quiet translate
+	KVORUM_COMPILE=1 $(BIN)/python server/setup.py --quiet translate
 
 # Fix everything that a tool can fix.
 fix: $(VENV)/.ready

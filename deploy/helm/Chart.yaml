@@ -4,5 +4,5 @@ apiVersion: v2
 name: kvorum
 description: A strongly consistent, replicated key-value store with etcd's API
 type: application
-version: 0.1.0
-appVersion: 0.1.0
+version: 1.0.0-rc1
+appVersion: 1.0.0rc1

@@ -1,11 +1,12 @@
 """Decides whether this process runs the compiled modules or their source.
 
-The modules that handle every request (listed in ``setup.py``) can be compiled by mypyc. Their
-source files are next to the compiled files, have the same behavior, and are used instead:
+The modules that handle every request (listed in ``server/setup.py``) can be compiled by mypyc.
+Their source files are next to the compiled files, have the same behavior, and are used instead:
 
 - if ``KVORUM_PLAIN`` is set, for debugging, tracing or trying out a change;
 - in a checkout, if any source file has changed since the build. Otherwise, old compiled modules
-  would run together with new source.
+  would run together with new source;
+- if the installed server, which has the compiled files, is not of the client's version.
 """
 
 from __future__ import annotations
@@ -15,6 +16,9 @@ import os
 import sys
 from importlib.machinery import FileFinder, SourceFileLoader
 from typing import TYPE_CHECKING, Final
+
+from kvorum.installed import server_version
+from kvorum.version import VERSION
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -55,7 +59,10 @@ def choose() -> None:
 
     Call this before importing any module that may be compiled.
     """
-    if os.environ.get("KVORUM_PLAIN") or is_stale():
+    server = server_version()
+    if server is None:  # nothing is compiled
+        return
+    if os.environ.get("KVORUM_PLAIN") or server != VERSION or is_stale():
         sys.path_hooks.insert(0, _find_sources)
         # Python may have looked into this directory already, and caches the result.
         sys.path_importer_cache.pop(_ROOT, None)
@@ -70,6 +77,6 @@ def _find_sources(path: str) -> FileFinder:
 
 def in_use() -> bool:
     """Whether this process runs the compiled modules."""
-    spec = importlib.util.find_spec("kvorum.member.raft.core")
+    spec = importlib.util.find_spec("kvorum.common.keyranges")
     assert spec is not None
     return not str(spec.origin).endswith(".py")

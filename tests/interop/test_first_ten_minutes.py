@@ -12,10 +12,13 @@ from support.project import ROOT
 
 
 def test_the_first_ten_minutes(tmp_path: Path) -> None:
-    wheels = tmp_path / "wheels"  # in the place of PyPI, for kvorum alone
+    wheels = tmp_path / "wheels"  # in the place of PyPI, for Kvorum alone
+    build = f"from setuptools.build_meta import build_sdist; build_sdist({str(wheels)!r})"
+    for project in (ROOT, ROOT / "server"):
+        subprocess.run([sys.executable, "-c", build], cwd=project, check=True)
     options = ("--quiet", "--no-deps", "--no-build-isolation", f"--wheel-dir={wheels}")
     subprocess.run(
-        [sys.executable, "-m", "pip", "wheel", *options, ROOT],
+        [sys.executable, "-m", "pip", "wheel", *options, *wheels.glob("*.tar.gz")],
         env=os.environ | {"KVORUM_COMPILE": "0"},
         check=True,
     )

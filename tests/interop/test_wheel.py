@@ -7,7 +7,7 @@ import subprocess
 import sys
 import zipfile
 from pathlib import Path
-from shutil import copy, which
+from shutil import copy, copytree, which
 from sysconfig import get_path
 
 import pytest
@@ -29,9 +29,9 @@ def test_the_hot_modules_are_compiled_in_a_wheel(tmp_path: Path) -> None:
         (package / folder).mkdir(parents=True)
         for source in (ROOT / "src" / "kvorum" / folder).glob("*.py"):
             copy(source, package / folder)
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        copy(ROOT / name, project)
-    (project / "setup.py").write_text(with_hot((ROOT / "setup.py").read_text(), HOT))
+    for name in ("pyproject.toml", "distributions.py", "README.md", "LICENSE"):
+        copy(ROOT / "server" / name, project)
+    (project / "setup.py").write_text(with_hot((ROOT / "server" / "setup.py").read_text(), HOT))
     environment = os.environ | {"KVORUM_COMPILE": "1", "KVORUM_PLAIN": ""}
     environment.pop("PYTHONPATH", None)
     made = subprocess.run(
@@ -43,6 +43,7 @@ def test_the_hot_modules_are_compiled_in_a_wheel(tmp_path: Path) -> None:
     )
     assert made.returncode == 0, made.stderr
     [wheel] = tmp_path.glob("*.whl")
+    copytree(package, tmp_path / "installed" / "kvorum")  # in the place of the client's wheel
     zipfile.ZipFile(wheel).extractall(tmp_path / "installed")
     program = (
         "from kvorum.common import keyranges, rounds; print(keyranges.__file__, rounds.__file__)"

@@ -1,4 +1,4 @@
-"""The modules that are compiled, by the list in setup.py."""
+"""The modules that are compiled, by the list in server/setup.py."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ ROOT: Final = Path(__file__).parents[2]
 
 def hot_modules() -> list[Path]:
     """Their sources, below the root."""
-    hot = ast.literal_eval(_listed((ROOT / "setup.py").read_text()).value)
+    hot = ast.literal_eval(_listed((ROOT / "server" / "setup.py").read_text()).value)
     return [
         Path("src/kvorum", folder, f"{name}.py")
         for folder, names in hot.items()

@@ -18,6 +18,9 @@
 
 `config` accepts etcd's settings, which are named like the flags, with underscores. `log_to` sends
 the members' logs to Python's ``logging``.
+
+All of this needs the server: ``pip install 'kvorum[server]'``. Without it, using any name of this
+module raises ImportError.
 """
 
 from __future__ import annotations
@@ -51,8 +54,11 @@ else:
     def __getattr__(name):
         from importlib import import_module
 
+        from kvorum.installed import require_server
+
         if name not in _MODULES:  # Python then looks for a submodule
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        require_server(f"kvorum.embed.{name}")
         module = import_module(f"kvorum.{_MODULES[name]}")
         found = globals()[name] = getattr(module, "make_config" if name == "config" else name)
         return found

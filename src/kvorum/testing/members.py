@@ -12,6 +12,7 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 
+from kvorum.installed import require_server
 from kvorum.testing.processes import Life, MemberError, Template
 
 if TYPE_CHECKING:
@@ -280,10 +281,12 @@ class Factory:
     """Creates members and clusters. Each is new, and is removed at the end of its ``with`` block.
 
     Use the factory itself in a ``with`` block, too. It always starts some members in advance, so
-    that tests need not wait for them. Raises MemberError if members cannot run on this machine.
+    that tests need not wait for them. Raises ImportError if the server is not installed, and
+    MemberError if members cannot run on this machine.
     """
 
     def __enter__(self) -> Self:
+        require_server("kvorum.testing")
         self._template = Template()
         self._numbers = count(1)
         self._next: deque[Member] = deque()

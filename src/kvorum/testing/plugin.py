@@ -10,12 +10,17 @@ from collections.abc import Iterator
 
 import pytest
 
+from kvorum.installed import require_server
 from kvorum.testing.members import Cluster, Factory, Member
 
 
 @pytest.fixture(scope="session")
 def kvorum_factory() -> Iterator[Factory]:
     """Creates members and clusters with your own settings, or for fixtures of another scope."""
+    try:
+        require_server("This fixture")
+    except ImportError as error:
+        raise pytest.fail.Exception(str(error), pytrace=False) from None
     with Factory() as factory:
         yield factory
 

@@ -1,0 +1,63 @@
+"""Divides the files of ``src/kvorum`` between the distributions ``kvorum`` and ``kvorum-server``.
+
+Both install into the same package. ``kvorum`` has the files that are listed here, and
+``kvorum-server`` has all others, so no file is in both or in neither. The compiled modules always
+belong to the server, including those whose sources belong to the client.
+"""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+from pathlib import Path
+from shutil import rmtree
+from typing import Final
+
+from setuptools.command.build_py import build_py
+
+CLIENT: Final = {
+    ".": "__init__ compiled installed py scripts version",
+    "client": "*",
+    "recipes": "*",
+    # What the client imports. tests/house/test_distributions.py checks that nothing is missing.
+    "common": "__init__ directories errors gotext keyranges types",
+    "common/bolt": "*",
+    "common/h2": "__init__ client/* core/*",
+    "common/net": "__init__ credentials dialer keepalive urls",
+    "common/net/tls": "__init__ context files lookalikes names pem rules signatures",
+    "common/pb": "__init__ authpb descriptors etcdserverpb mvccpb",
+    # Enough to say that the server is missing.
+    "embed": "__init__",
+    "testing": "__init__ members plugin processes",
+}
+"""The client's files by directory, as patterns for their names without the suffix."""
+
+SERVER_VERSION: Final = "_server.txt"
+"""The file in which the server's wheel records its version, for ``kvorum/installed.py``."""
+
+
+def in_client(file: Path) -> bool:
+    """Whether this file, given relative to ``src/kvorum``, belongs to the client."""
+    return any(
+        fnmatchcase(file.with_suffix("").as_posix(), Path(directory, name).as_posix())
+        for directory, names in CLIENT.items()
+        for name in names.split()
+    )
+
+
+class BuildOwnFiles(build_py):
+    """Collects the files of the distribution that is being built, and no others."""
+
+    def run(self) -> None:
+        if self.editable_mode:  # all of src/ is on the path
+            return
+        package = Path(self.build_lib, "kvorum")
+        rmtree(package, ignore_errors=True)  # setuptools would keep files of an earlier build
+        super().run()
+        is_client = self.distribution.get_name() == "kvorum"
+        for path in sorted(package.rglob("*"), reverse=True):  # files before their directory
+            if path.is_file() and in_client(path.relative_to(package)) != is_client:
+                path.unlink()
+            elif path.is_dir() and not any(path.iterdir()):
+                path.rmdir()
+        if not is_client:
+            (package / SERVER_VERSION).write_text(self.distribution.get_version())
