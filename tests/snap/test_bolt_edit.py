@@ -62,7 +62,7 @@ def test_a_change_is_made_whole_or_not_at_all(
         return run
 
     monkeypatch.setattr(bolt_edit, "_write", step(bolt_edit._write))
-    monkeypatch.setattr(bolt_edit.os, "fsync", step(os.fsync))
+    monkeypatch.setattr(os, "fsync", step(os.fsync))
     with pytest.raises(Killed):
         change_bolt(path, {Bucket.META: {b"a": b"new"}})
     monkeypatch.undo()

@@ -1,13 +1,42 @@
-"""Makes file names survive a power failure. Syncing a file does not guarantee this."""
+"""Makes files and their names survive a power failure. Syncing a file does not sync its name.
+
+Use these functions instead of ``os.fsync``, which on macOS leaves the data in the drive's cache.
+"""
 
 from __future__ import annotations
 
+import errno
 import os
+import sys
 from typing import Final
 
 _IS_POSIX: Final = hasattr(os, "O_DIRECTORY")
 """False on Windows, where a client may save a backup. Windows cannot sync a directory, and only
 syncs files that are open for writing."""
+
+
+def sync_file(fd: int) -> None:
+    """Sync an open file or directory to disk, with all of its metadata. Raises OSError."""
+    if sys.platform == "darwin":
+        import fcntl
+
+        try:
+            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+            return
+        except OSError as error:
+            # Some file systems, such as network shares, only support fsync. After any other error,
+            # fsync could succeed although the data is lost.
+            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
+                raise
+    os.fsync(fd)
+
+
+def sync_data(fd: int) -> None:
+    """Sync a file's data, and the metadata needed to read it, to disk. Raises OSError."""
+    if sys.platform == "linux":
+        os.fdatasync(fd)
+    else:
+        sync_file(fd)
 
 
 def fsync_directory(path: str | os.PathLike[str]) -> None:
@@ -33,6 +62,6 @@ def durable_rename(source: str | os.PathLike[str], target: str | os.PathLike[str
 def _fsync(path: str | os.PathLike[str], flags: int) -> None:
     fd = os.open(path, flags)
     try:
-        os.fsync(fd)
+        sync_file(fd)
     finally:
         os.close(fd)

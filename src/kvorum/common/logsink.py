@@ -253,7 +253,8 @@ class JournalSink:
         self.dropped = 0
         self._path = path
         self._fallback = StreamSink(fallback_fd)
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._socket.setblocking(False)
 
     def write(self, line: bytes, level: str) -> None:
         try:

@@ -21,6 +21,7 @@ from typing import Final
 
 from kvorum.common.config import ServerConfig
 from kvorum.common.config.paths import absolute
+from kvorum.common.directories import sync_file
 from kvorum.common.failures import brief
 from kvorum.common.net.dialer import Dialer
 from kvorum.member.api.security import Security
@@ -134,7 +135,7 @@ class Farewell:
         assert self._file is not None
         os.pwrite(self._file, encode_file(self._speaker, words), 0)
         if sync:
-            os.fsync(self._file)
+            sync_file(self._file)
 
     def _send(self, words: LastWords) -> None:
         if self._speaker is not None and self._speaker.peers:

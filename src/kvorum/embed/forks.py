@@ -12,8 +12,11 @@ descriptors that LMDB and the event loop open, and those that were opened a mome
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 import socket
+import stat
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -29,7 +32,9 @@ PATIENCE: Final = 2.0
 A child that was forked by C code may never do so."""
 _POLL: Final = 0.005
 """Seconds between two checks for such children."""
-_DESCRIPTORS: Final = "/proc/self/fd"
+_DESCRIPTORS: Final = "/proc/self/fd" if sys.platform == "linux" else "/dev/fd"
+_PATH_MAX: Final = 1024
+"""The size of the buffer that F_GETPATH fills on macOS, in bytes."""
 
 _claims: Final[set[Claim]] = set()
 
@@ -44,7 +49,8 @@ class Claim:
         # Children inherit this pipe, and give it up last. Once the member has closed its own end,
         # the end of the file therefore means that no child holds anything.
         with NO_FORK:
-            self._reading, self._writing = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+            self._reading, self._writing = os.pipe()
+            os.set_blocking(self._reading, False)
             _claims.add(self)
 
     @property
@@ -129,20 +135,33 @@ def _claimed(claims: list[Claim]) -> Iterator[int]:
     for name in os.listdir(_DESCRIPTORS) if os.path.isdir(_DESCRIPTORS) else ():
         # For example, the descriptor that was used to list the others is already closed.
         with suppress(OSError):
-            target = os.readlink(f"{_DESCRIPTORS}/{name}")
-            if target.startswith("socket:"):
+            if stat.S_ISSOCK(os.fstat(int(name)).st_mode):
                 local = _local_address(int(name))
                 if any(_covers(address, local) for address in addresses):
                     yield int(name)
-            elif f"{target}/".startswith(directories):
+            elif f"{_path(int(name))}/".startswith(directories):
                 yield int(name)
+
+
+def _path(descriptor: int) -> str:
+    """Return the real path of an open file. Raises OSError."""
+    if sys.platform == "darwin":
+        return os.fsdecode(
+            fcntl.fcntl(descriptor, fcntl.F_GETPATH, bytes(_PATH_MAX)).split(b"\0")[0]
+        )
+    return os.readlink(f"{_DESCRIPTORS}/{descriptor}")
 
 
 def _local_address(descriptor: int) -> Any:
     """Return the local address of a stream socket, or None for other types. Raises OSError."""
-    # With SOCK_NONBLOCK, Python leaves the socket's mode alone. Otherwise, it would apply
-    # `socket.setdefaulttimeout`, which would also affect the parent.
-    borrowed = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)
+    # With a default timeout, Python would make the socket non-blocking, in the parent too. A new
+    # child has no other thread that could notice the change of the default.
+    timeout = socket.getdefaulttimeout()
+    socket.setdefaulttimeout(None)
+    try:
+        borrowed = socket.socket(fileno=descriptor)
+    finally:
+        socket.setdefaulttimeout(timeout)
     try:
         is_stream = borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE) == socket.SOCK_STREAM
         return borrowed.getsockname() if is_stream else None

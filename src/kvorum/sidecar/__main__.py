@@ -62,12 +62,14 @@ def _lower_session(*_: object) -> None:
 
 
 def main(fd: str) -> None:
-    # If this process loops forever, it does not notice that the server has exited.
-    ctypes.CDLL(None).prctl(_DEATH_SIGNAL, signal.SIGKILL)
     os.nice(NICENESS)
-    signal.signal(signal.SIGPROF, _lower_session)
-    signal.setitimer(signal.ITIMER_PROF, HEAD_START)
-    resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY, MAX_MEMORY))
+    if sys.platform == "linux":
+        # If this process loops forever, it does not notice that the server has exited.
+        ctypes.CDLL(None).prctl(_DEATH_SIGNAL, signal.SIGKILL)
+        signal.signal(signal.SIGPROF, _lower_session)
+        signal.setitimer(signal.ITIMER_PROF, HEAD_START)
+        # macOS rejects a limit this low, because it counts the whole address space.
+        resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY, MAX_MEMORY))
     asyncio.run(_observe(int(fd)))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import signal
 import socket
+import sys
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -64,7 +65,7 @@ class Member:
     ) -> None:
         self.name = name
         """The member's name, such as ``m1``."""
-        self._ports = (_held_port(), _held_port())
+        self._ports = (_Port(), _Port())
         self._folder = folder
         self._fellows: Sequence[Member] = [self]
         self._template = template
@@ -83,7 +84,7 @@ class Member:
     @property
     def port(self) -> int:
         """The port for clients."""
-        return _port_of(self._ports[0])
+        return self._ports[0].number
 
     @property
     def endpoint(self) -> str:
@@ -187,7 +188,7 @@ class Member:
 
     @property
     def _peer_url(self) -> str:
-        return f"http://{HOST}:{_port_of(self._ports[1])}"
+        return f"http://{HOST}:{self._ports[1].number}"
 
     @property
     def _present(self) -> bool:
@@ -290,7 +291,7 @@ class Factory:
         self._template = Template()
         self._numbers = count(1)
         self._next: deque[Member] = deque()
-        self._ports: deque[socket.socket] = deque()
+        self._ports: deque[_Port] = deque()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -355,15 +356,18 @@ class Factory:
             self._ports.popleft().close()
 
 
-def _held_port() -> socket.socket:
-    """Return a socket that reserves its port while it is open, even if the member is down. The
-    member itself can listen on the port, because Linux lets two sockets bind the same port as long
-    as only one of them listens."""
-    holder = socket.socket()
-    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    holder.bind((HOST, 0))
-    return holder
+class _Port:
+    """A free port. On Linux, it stays reserved until `close`, even while its member is down."""
 
+    def __init__(self) -> None:
+        self._holder = socket.socket()
+        self._holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._holder.bind((HOST, 0))
+        self.number: int = self._holder.getsockname()[1]
+        # Linux lets two sockets bind the same port as long as only one of them listens. On other
+        # systems, the holder would keep the member from using the port.
+        if sys.platform != "linux":
+            self.close()
 
-def _port_of(holder: socket.socket) -> int:
-    return int(holder.getsockname()[1])
+    def close(self) -> None:
+        self._holder.close()

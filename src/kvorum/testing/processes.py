@@ -59,7 +59,10 @@ class Channel:
             self._asked += 1
             line = json.dumps((self._asked, *question), default=str).encode() + b"\n"
             try:
-                socket.send_fds(self._end, [line], [lent.fileno()] if lent else [])
+                if lent is None:
+                    self._end.sendall(line)
+                else:
+                    socket.send_fds(self._end, [line], [lent.fileno()])
             except OSError as error:
                 raise EOFError from error
             return self._answer(self._asked)
@@ -159,11 +162,13 @@ class Template:
 def _environment() -> dict[str, str]:
     """Return the environment without variables that make Python slow or strict, or measure its
     coverage."""
-    return {
+    kept = {
         name: value
         for name, value in os.environ.items()
         if name in PYTHON_SETTINGS or not name.startswith(("PYTHON", "COV"))
     }
+    # Without this, macOS can abort a fork of a process that has ever had a second thread.
+    return kept | {"OBJC_DISABLE_INITIALIZE_FORK_SAFETY": "YES"}
 
 
 class Life(Channel):

@@ -38,6 +38,8 @@ each response of a few hundred KiB got memory from the kernel and returned it, w
 the time of a range of 1,000 keys."""
 _M_TRIM_THRESHOLD: Final = -1  # of mallopt(3)
 _M_MMAP_THRESHOLD: Final = -3
+_OPEN_MAX: Final = 10240
+"""The number of open files that every version of macOS allows a process."""
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 SIGNAL_NAMES: Final = {signal.SIGTERM: "terminated", signal.SIGINT: "interrupt"}
@@ -93,9 +95,11 @@ def prepare() -> None:
 def raise_file_limit() -> None:
     """Raise the limit of open files to the hard limit, like Go's runtime at startup."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != hard:
+    # macOS reports no hard limit, but may reject anything above its OPEN_MAX.
+    wanted = max(soft, _OPEN_MAX) if hard == resource.RLIM_INFINITY else hard
+    if soft != wanted:
         try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
         except (OSError, ValueError) as error:
             lg.warn("failed to raise the limit of open files", error=error)
 

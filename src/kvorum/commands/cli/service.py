@@ -61,6 +61,8 @@ def main(args: list[str]) -> int:
     if wanted.action == "show":
         sys.stdout.write(unit)
         return 0
+    if sys.platform != "linux":
+        return _fail("`kvorum service install` requires Linux with systemd.")
     if home is not None and not home.has_member:
         return _fail(
             f"There is no member in {home.folder}. First run `kvorum up` as root in a terminal: it"

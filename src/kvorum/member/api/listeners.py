@@ -195,7 +195,13 @@ def _addresses(host: str) -> list[tuple[int, Any]]:
     because etcd uses only that one. Raises OSError."""
     if host in _BOTH_KINDS:
         return list(_BOTH_KINDS[host])
-    found = socket.getaddrinfo(to_look_up(host), 0, type=socket.SOCK_STREAM)
+    name = to_look_up(host)
+    try:
+        # Without this flag, macOS consults system services even for an IP address, which is not
+        # safe in a forked process, such as a member of the pytest fixtures.
+        found = socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:
+        found = socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM)
     addresses = dict.fromkeys((family, address) for family, _, _, _, address in found)
     return sorted(addresses, key=lambda one: one[0] != socket.AF_INET)
 

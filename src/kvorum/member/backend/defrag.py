@@ -24,7 +24,7 @@ from typing import Final
 import lmdb
 
 from kvorum.common import failpoint
-from kvorum.common.directories import fsync_directory
+from kvorum.common.directories import fsync_directory, sync_data, sync_file
 from kvorum.common.threads import ThreadPool
 from kvorum.member.backend.committer import Batches
 from kvorum.member.backend.database import FILE_MODE, LOCK_SUFFIX, Database
@@ -206,7 +206,7 @@ def synced_meanwhile(fd: int) -> Iterator[None]:
 
     def sync() -> None:
         while not ended.wait(SYNC_PAUSE):
-            os.fdatasync(fd)
+            sync_data(fd)
 
     with ThreadPool(1, "kvorum-defrag") as pool:
         syncing = pool.submit(sync)
@@ -216,7 +216,7 @@ def synced_meanwhile(fd: int) -> Iterator[None]:
             ended.set()
         # The system reports a failed write only once, to the first sync after it.
         syncing.result()
-    os.fsync(fd)
+    sync_file(fd)
 
 
 def _fail_if_told(name: str) -> None:

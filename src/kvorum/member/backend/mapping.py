@@ -12,6 +12,7 @@ import ctypes
 import mmap
 import os
 import resource
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
@@ -28,8 +29,10 @@ def lock_memory() -> None:
     """Keep every page of the process in memory after its first use, including mapped files.
 
     This requires an unlimited amount of locked memory, because otherwise a later allocation could
-    fail. Raises OpenError if the process does not have permission.
+    fail. Raises OpenError if the process does not have permission, or the system is not Linux.
     """
+    if sys.platform != "linux":
+        raise OpenError("--memory-mlock requires Linux; start the member without this flag")
     soft, hard = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     # If the limit is 0, only a privileged process can lock memory, and the limit does not apply to
     # it.

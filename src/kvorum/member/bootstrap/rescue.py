@@ -8,7 +8,6 @@ log continues after it.
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
@@ -16,7 +15,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from kvorum.common.config import ServerConfig
-from kvorum.common.directories import fsync_directory
+from kvorum.common.directories import fsync_directory, sync_file
 from kvorum.common.log import get_logger
 from kvorum.common.net.urls import parse_url
 from kvorum.common.pb import etcdserverpb as pb
@@ -139,7 +138,7 @@ async def _download(http: HttpClient, url: str, cluster: str, target: Path) -> S
                     raise TimeoutError("the member has stopped sending")
             reply.whole.result()
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
     finally:
         connection.abort()
     return decode_snapshot(bytes(reply.head_bytes[SIZE:]))

@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 
 from google_crc32c import extend as crc32c_extend
 
+from kvorum.common.directories import sync_file
 from kvorum.common.durations import render as duration
 from kvorum.common.gotext import size_text
 from kvorum.common.h2.server.http import HttpResponse, text_response
@@ -243,7 +244,7 @@ class _File:
         await self._written()
         await self._do(self._check_sum)
         started = self._ctx.timer()
-        await self._do(lambda: os.fsync(self._fd))
+        await self._do(lambda: sync_file(self._fd))
         self._ctx.snap.db_fsync.observe(self._ctx.timer() - started)
         self._kept = True
         assert self._path is not None

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from kvorum.common.bolt.layout import NO_FREELIST, Meta
 from kvorum.common.bolt.reader import BoltFile
+from kvorum.common.directories import sync_file
 from kvorum.member.backend import Bucket
 from kvorum.member.backend.database import BucketWrites
 from kvorum.member.snap.bolt_tree import BoltTree, WrittenPages, meta_number, meta_page, put_root
@@ -53,9 +54,9 @@ def _commit(path: Path, offset: int, pages: bytes, meta: Meta) -> None:
     try:
         _write(fd, pages, offset)
         # The disk may reorder writes, and the meta must not point to missing pages.
-        os.fsync(fd)
+        sync_file(fd)
         _write(fd, meta_page(meta), meta_number(meta) * meta.page_size)
-        os.fsync(fd)
+        sync_file(fd)
     finally:
         os.close(fd)
 

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from kvorum.common.directories import fsync_directory
+from kvorum.common.directories import fsync_directory, sync_file
 from kvorum.member.snap.bolt_tree import BoltContent, WrittenPages, lay_out, metas
 
 PAGE_SIZE: Final = 4096
@@ -25,7 +25,7 @@ def write_buckets(path: Path, buckets: BoltContent, *, page_size: int = PAGE_SIZ
         with os.fdopen(fd, "wb") as file:
             _write(file, buckets, WrittenPages(page_size))
             file.flush()
-            os.fsync(fd)
+            sync_file(fd)
         fsync_directory(path.parent)  # otherwise, a power failure could lose the file's name
     except BaseException:
         path.unlink()

@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from kvorum.common.directories import fsync_directory
+from kvorum.common.directories import fsync_directory, sync_file
 from kvorum.member.wal import names
 from kvorum.member.wal.errors import LogExists, WriteFailed
 from kvorum.member.wal.files import make_private_directory, open_empty, remove_quietly
@@ -34,7 +34,7 @@ def create_first_segment(directory: Path, head: bytes, segment_size: int) -> int
             raise WriteFailed(path, "only part of the data was written", offset=0)
         # Sync the file before it gets its final name. Otherwise, a power failure could leave a log
         # without its head.
-        os.fsync(fd)
+        sync_file(fd)
         # Only a file name that ends in .wal makes this a log, so every log has a complete head.
         os.rename(path, directory / str(SegmentName(0, 0)))
     except Exception:

@@ -1,4 +1,4 @@
-"""Locks, preallocates, syncs and purges the files of a log."""
+"""Locks, preallocates and purges the files of a log."""
 
 from __future__ import annotations
 
@@ -123,14 +123,6 @@ def rewrite(fd: int, size: int) -> None:
         data = os.pread(fd, min(_PIECE, size - offset), offset)
         assert data, (offset, size)  # if the file were too short, this would never end
         offset += os.pwrite(fd, data, offset)
-
-
-def sync_data(fd: int) -> None:
-    """Sync the file's data, and the metadata needed to read it, to disk."""
-    if hasattr(os, "fdatasync"):
-        os.fdatasync(fd)
-    else:
-        os.fsync(fd)
 
 
 def make_private_directory(path: Path) -> None:

@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, Self
 
 from kvorum.common import failpoint
-from kvorum.common.directories import fsync_directory
+from kvorum.common.directories import fsync_directory, sync_data, sync_file
 from kvorum.common.log import get_logger
 from kvorum.member.raft.types import Entry, HardState
 from kvorum.member.wal import names
@@ -37,7 +37,7 @@ from kvorum.member.wal.creation import create_first_segment, sync_names
 from kvorum.member.wal.decoder import open_source
 from kvorum.member.wal.encoder import SEGMENT_SIZE, Cut, Encoder, WriteBatch
 from kvorum.member.wal.errors import UnexpectedEOF, WALError, WriteFailed
-from kvorum.member.wal.files import open_locked, purge, rewrite, sync_data, zero_to_end
+from kvorum.member.wal.files import open_locked, purge, rewrite, zero_to_end
 from kvorum.member.wal.names import SegmentName
 from kvorum.member.wal.preallocator import Preallocator
 from kvorum.member.wal.reading import START, Collector, ReadResult
@@ -453,7 +453,7 @@ class WAL:
         # The head is on disk, so the file can now become part of the log.
         os.rename(temporary, path)
         # Sync the new name. Otherwise, a power failure could lose the file and the entries in it.
-        os.fsync(self._directory_fd)
+        sync_file(self._directory_fd)
         lg.info("created a new WAL segment", path=str(path))
 
     def _pwrite(self, segment: Segment, data: bytes, offset: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from kvorum.common.directories import sync_file
 from kvorum.common.log import get_logger
 from kvorum.member.wal import names
 from kvorum.member.wal.decoder import Decoder, open_source
@@ -46,7 +47,7 @@ def _repair_segment(path: Path, fd: int) -> bool:
         # The record was not synced, so it was never acknowledged.
         os.ftruncate(fd, decoder.offset)
         assert os.fstat(fd).st_size == decoder.offset, (os.fstat(fd).st_size, decoder.offset)
-        os.fsync(fd)
+        sync_file(fd)
         lg.info("repaired", path=str(path), offset=decoder.offset, error=torn.why)
         return True
     finally:

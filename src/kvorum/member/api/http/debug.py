@@ -57,5 +57,5 @@ def _memory() -> dict[str, int]:
     """Return Python's equivalents of Go's ``memstats``, under Go's names."""
     used = resource.getrusage(resource.RUSAGE_SELF)
     collections = [generation["collections"] for generation in gc.get_stats()]
-    # ru_maxrss is in KiB on Linux.
-    return {"MaxResident": used.ru_maxrss * 1024, "NumGC": sum(collections)}
+    unit = 1 if sys.platform == "darwin" else 1024  # of ru_maxrss, in bytes
+    return {"MaxResident": used.ru_maxrss * unit, "NumGC": sum(collections)}

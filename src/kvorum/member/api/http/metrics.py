@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import resource
+import sys
 import time
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -250,7 +251,7 @@ def _start_time() -> float:
     """Return the Unix time at which this process started: the boot time plus the clock ticks until
     the start. If Linux does not provide them, return the current time."""
     stat = stat_fields()
-    if not stat:
+    if sys.platform != "linux" or not stat:
         return time.time()
     boot = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
     # Field 19 is ``starttime`` in proc(5).

@@ -27,11 +27,11 @@ from time import perf_counter
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvorum.common import failpoint
+from kvorum.common.directories import sync_data
 from kvorum.member.server.disk.diskthread import Disk, DiskWork, Done
 from kvorum.member.server.disk.kernelsync import log_unavailable
 from kvorum.member.wal.encoder import WriteBatch
 from kvorum.member.wal.errors import WALError
-from kvorum.member.wal.files import sync_data
 from kvorum.member.wal.log import WAL, DiskTimes
 
 QUICK: Final = 0.001

@@ -16,7 +16,6 @@ after step 2. A conversion takes seconds, during which the log can already accep
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -26,7 +25,7 @@ from typing import Final
 
 from kvorum.common import failpoint
 from kvorum.common.bolt.errors import BoltError
-from kvorum.common.directories import fsync_directory
+from kvorum.common.directories import fsync_directory, sync_file
 from kvorum.common.log import get_logger
 from kvorum.common.telemetry import Gauge
 from kvorum.common.types import Index
@@ -175,7 +174,7 @@ def _adopt(database: Path, target: Path, index: Index, placing: threading.Lock) 
     try:
         _check(database, target, index)
         with open(database, "rb+") as file:
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         with placing:  # two leaders may have sent files for the same index
             if target.exists():  # keep the first file, because its installation may have started
                 database.unlink()

@@ -158,8 +158,9 @@ def renew(member: pb.MemberReport) -> str:
     if not launch.has_tokens:
         return ""
     if launch.pid and launch.command:
-        # `tail` waits until the process has exited, and its ports are free.
-        return f"kill {launch.pid} && tail --pid={launch.pid} -f /dev/null && {launch.command}"
+        # Wait until the process has exited, and its ports are free.
+        wait = f"while kill -0 {launch.pid} 2>/dev/null; do sleep 1; done"
+        return f"kill {launch.pid} && {wait} && {launch.command}"
     return revive(launch) if launch.by in _TOOLS else ""
 
 

@@ -1,0 +1,89 @@
+"""Makes a Python process on Linux look like one on macOS, if this directory is in PYTHONPATH.
+
+It removes what macOS lacks, and adds what only macOS has. The kernel and the compiled libraries,
+such as LMDB and uvloop, remain those of Linux.
+"""
+
+import ctypes
+import errno
+import fcntl
+import os
+import resource
+import select
+import socket
+import sys
+import sysconfig
+import time
+from types import SimpleNamespace
+
+MISSING = {
+    os: "pipe2 fdatasync posix_fallocate posix_fadvise POSIX_FADV_ sched_getaffinity"
+    " sched_setaffinity eventfd memfd_create pidfd_open splice copy_file_range getrandom getxattr"
+    " setxattr listxattr removexattr O_DIRECT O_TMPFILE O_PATH O_NOATIME",
+    socket: "SOCK_NONBLOCK SOCK_CLOEXEC SO_PEERCRED SO_PASSCRED SO_DOMAIN SO_PROTOCOL TCP_INFO"
+    " TCP_QUICKACK TCP_KEEPIDLE TCP_USER_TIMEOUT TCP_CORK MSG_MORE AF_NETLINK",
+    select: "epoll POLLRDHUP",
+    fcntl: "F_SETPIPE_SZ F_GETPIPE_SZ F_OFD_",
+    resource: "prlimit RUSAGE_THREAD",
+    time: "CLOCK_BOOTTIME",
+}
+"""The missing names of each module. Those that end in an underscore are prefixes."""
+MISSING_IN_LIBC = ("prctl", "mallopt", "malloc_trim")
+OPEN_MAX = 10240
+
+_fcntl, _fsync, _symbol = fcntl.fcntl, os.fsync, ctypes.CDLL.__getitem__
+_getrlimit, _setrlimit = resource.getrlimit, resource.setrlimit
+
+
+def control(fd, command, argument=0):
+    if command == fcntl.F_FULLFSYNC:
+        return _fsync(fd) or 0
+    if command == fcntl.F_GETPATH:
+        return os.readlink(b"/dev/fd/%d" % fd).ljust(len(argument), b"\0")
+    return _fcntl(fd, command, argument)
+
+
+def fsync(fd):
+    raise AssertionError("fsync leaves the data in the drive's cache")
+
+
+def symbol(library, name):
+    if name in MISSING_IN_LIBC:
+        raise AttributeError(f"dlsym({name}): symbol not found")
+    return _symbol(library, name)
+
+
+def getrlimit(which):
+    soft, hard = _getrlimit(which)
+    return soft, resource.RLIM_INFINITY if which == resource.RLIMIT_NOFILE else hard
+
+
+def setrlimit(which, limits):
+    is_files = which == resource.RLIMIT_NOFILE
+    if which == resource.RLIMIT_DATA or (is_files and not 0 <= limits[0] <= OPEN_MAX):
+        raise ValueError("current limit exceeds maximum limit")
+    hard = _getrlimit(which)[1]
+    _setrlimit(which, (min(limits[0], hard), hard) if is_files else limits)
+
+
+def hide_proc(event, arguments):
+    if event in ("open", "os.listdir", "os.scandir") and str(arguments[0]).startswith("/proc/"):
+        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), arguments[0])
+
+
+sysconfig.get_config_vars()  # the name of its data file depends on the platform
+sys.platform = "darwin"
+sys.modules["caio"] = None
+sys.addaudithook(hide_proc)
+for module, text in MISSING.items():
+    names = text.split()
+    prefixes = tuple(name for name in names if name.endswith("_"))
+    for name in dir(module):
+        if name in names or name.startswith(prefixes):
+            delattr(module, name)
+sys.modules.pop("selectors")  # it has already chosen epoll
+sys.modules["_scproxy"] = SimpleNamespace(_get_proxy_settings=dict, _get_proxies=dict)
+fcntl.F_GETPATH, fcntl.F_FULLFSYNC = 50, 51
+fcntl.fcntl, os.fsync, ctypes.CDLL.__getitem__ = control, fsync, symbol
+resource.getrlimit, resource.setrlimit = getrlimit, setrlimit
+setrlimit(resource.RLIMIT_NOFILE, (256, resource.RLIM_INFINITY))
