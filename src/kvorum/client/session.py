@@ -114,8 +114,8 @@ class Session:
         )
         """The limits of each connection."""
         self.endpoints = [Endpoint(url, is_given=True) for url in settings.urls]
-        self.revision = 0
-        """The newest revision in any response to this client."""
+        self._revisions = {0}
+        """The newest revision, and older ones that `saw` is about to remove."""
         self.announced: set[bytes] = set()
         """Keys that this client announces, and that its other calls must not write."""
         self.endpoint = self.endpoints[0]
@@ -134,6 +134,19 @@ class Session:
         self._led: Metadata = (("hasleader", "true"), *self._alone)
         """The metadata for all other requests. With it, a member without a leader refuses them
         immediately, instead of holding them until they time out."""
+
+    @property
+    def revision(self) -> int:
+        """The newest revision in any response to this client."""
+        return max(self._revisions.copy())
+
+    def saw(self, revision: int) -> None:
+        """Note the revision of a response. Without the GIL, a thread that compares and assigns a
+        number could overwrite a newer one, and a lock could stay locked in a fork."""
+        seen = self._revisions
+        if revision not in seen:
+            seen.add(revision)
+            seen.difference_update(sorted(seen.copy())[:-1])
 
     # --- a call ---------------------------------------------------------------------------------
 
@@ -157,9 +170,7 @@ class Session:
         message = request.SerializeToString()
         raw = yield from self._carry(method, message, timeout, at=at, alone=alone, until=until)
         answer: Any = method.answer.FromString(raw)  # type: ignore[attr-defined]
-        revision = answer.header.revision
-        if revision > self.revision:
-            self.revision = revision
+        self.saw(answer.header.revision)
         return answer  # type: ignore[no-any-return]
 
     def open(
@@ -265,10 +276,11 @@ class Session:
                 raise explained(error) from None
         else:
             token = pb.AuthenticateResponse.FromString(raw).token
-        self._wants_token = False
-        self.login_failure = None
         self._alone = (("token", token),) if token else ()
         self._led = (("hasleader", "true"), *self._alone)
+        # Last, because other threads then stop logging in and use the token.
+        self.login_failure = None
+        self._wants_token = False
 
     def forget_token(self) -> None:
         """Get a new token before the next call, because this one was refused."""

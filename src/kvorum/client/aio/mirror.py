@@ -24,6 +24,8 @@ _UNDER_WAY: Final = 0.05
 """Seconds to wait for a change before asking the server for it, the first time."""
 _LONGEST: Final = 1.0
 """Seconds to wait for a change before asking the server for it, at most."""
+_TICK: Final = 0.001
+"""The shortest delay of a timer, in seconds."""
 
 
 class Following(Thing["Following"]):
@@ -114,10 +116,17 @@ class Following(Thing["Following"]):
         if self.max_age is not None:
             if self._turning is not None:
                 self._turning.cancel()
-            left = asked + self.max_age - now()
-            self._turning = asyncio.get_running_loop().call_later(left, self._turn_stale)
+            self._turn_stale_at(asked + self.max_age)
 
-    def _turn_stale(self) -> None:
+    def _turn_stale_at(self, moment: float) -> None:
+        left = max(moment - now(), _TICK)
+        self._turning = asyncio.get_running_loop().call_later(left, self._turn_stale, moment)
+
+    def _turn_stale(self, moment: float) -> None:
+        # A timer can be early, by 16 ms on Windows. Reads must already fail when this is reported.
+        if now() <= moment:
+            self._turn_stale_at(moment)
+            return
         self._is_stale = True
         self._tell(self._on_stale)
 

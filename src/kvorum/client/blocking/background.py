@@ -36,7 +36,8 @@ class Background:
 
     def __init__(self, session: Session) -> None:
         self.transport = Transport(session)
-        self._loop = asyncio.new_event_loop()
+        # Windows' default loop would take over the program's wakeup socket for signals.
+        self._loop = asyncio.SelectorEventLoop()
         self._over = asyncio.Event()
         self._thread = threading.Thread(
             target=_serve,

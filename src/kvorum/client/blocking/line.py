@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import select
 import socket
 from collections.abc import Callable
@@ -23,13 +24,17 @@ from kvorum.common.h2.client.connection import (
 from kvorum.common.h2.core.limits import Limits
 from kvorum.common.h2.core.status import RpcError
 from kvorum.common.net.keepalive import keep_alive
-from kvorum.common.net.urls import NO_UNIX_SOCKETS, URL
+from kvorum.common.net.urls import HEAD_START, NO_UNIX_SOCKETS, URL, to_look_up
 
 if TYPE_CHECKING:
     from kvorum.common.net.credentials import Credentials
 
 _SIGN_OF_LIFE: Final = 1.0
 """Seconds between checks whether the server of a streaming call still responds."""
+_DELAYS_SIGNALS: Final = os.name == "nt"
+"""Whether Ctrl-C only takes effect once a wait for a socket has ended."""
+_SIGNAL_CHECK: Final = 0.25
+"""Seconds per wait on such systems, at most."""
 _CHUNK: Final = 64 * 1024
 """Bytes per read. With more, the C library would request new memory pages for each read."""
 _LONGEST: Final = 2_000_000.0
@@ -171,6 +176,9 @@ class Line:
     def _receive(self, until: float) -> None:
         """Process what has arrived, or wait for it. Raises Late, and Broken when the connection has
         ended."""
+        if _DELAYS_SIGNALS:
+            while until - monotonic() > _SIGNAL_CHECK and not self._readable(_SIGNAL_CHECK):
+                pass
         left = min(until - monotonic(), _LONGEST)
         if left <= 0:
             raise Late
@@ -208,8 +216,8 @@ class Line:
 
 
 def _readiness(sock: socket.socket) -> Callable[[float], object]:
-    """Return a function that, when called with a timeout of 0, returns a true value if the socket
-    has data to read or was closed."""
+    """Return a function that returns a true value if the socket has data to read or was closed.
+    Its argument is a timeout: in seconds on Windows, and in milliseconds elsewhere."""
     if not hasattr(select, "poll"):  # Windows, whose ``select`` accepts any socket
         return lambda timeout: select.select([sock], [], [], timeout)[0]
     # Elsewhere, ``select`` fails in programs with more than 1,024 open files.
@@ -237,20 +245,53 @@ def _unreachable(url: URL, why: str) -> RpcError:
     return RpcError(Code.UNAVAILABLE, unreachable(url, why), unprocessed=True)
 
 
-def _connect(url: URL, credentials: Credentials | None, until: float) -> socket.socket:
+def _left(until: float) -> float:
     # With a timeout of 0, a socket does not wait at all, and connecting would fail immediately.
-    timeout = max(until - monotonic(), 0.001)
+    return max(until - monotonic(), 0.001)
+
+
+def _dial(url: URL, until: float) -> socket.socket:
+    """Connect to one of a host's addresses. If none responds, raise the first one's OSError.
+
+    Each address first gets a short attempt, because Windows takes two seconds to report a closed
+    port, such as that of ``localhost`` over IPv6. Those that were too slow share the time left.
+    """
+    found = socket.getaddrinfo(to_look_up(url.host), url.port, 0, socket.SOCK_STREAM)
+    failures: dict[int, OSError] = {}
+    waiting = list(range(len(found)))
+    for limit in (HEAD_START, _LONGEST) if len(found) > 1 else (_LONGEST,):
+        for done, number in enumerate(waiting):
+            family, _, _, _, address = found[number]
+            try:
+                return _connected(family, address, min(limit, _left(until) / (len(waiting) - done)))
+            except OSError as error:
+                _meant(error)  # raises the errors of signal handlers
+                failures[number] = error
+        waiting = [number for number in waiting if isinstance(failures[number], TimeoutError)]
+    raise failures.get(0) or OSError("the host name has no address")
+
+
+def _connected(family: int, address: Any, timeout: float) -> socket.socket:
+    opened = socket.socket(family, socket.SOCK_STREAM)
+    try:
+        opened.settimeout(timeout)
+        opened.connect(address)
+    except BaseException:
+        opened.close()
+        raise
+    return opened
+
+
+def _connect(url: URL, credentials: Credentials | None, until: float) -> socket.socket:
     if url.is_unix:
         if not hasattr(socket, "AF_UNIX"):
             raise OSError(NO_UNIX_SOCKETS)
         opened = socket.socket(socket.AF_UNIX)
     else:
-        # For an ASCII name given as bytes, Python does not load its tables for international names.
-        address: Any = url.host.encode() if url.host.isascii() else url.host, url.port
-        opened = socket.create_connection(address, timeout)
+        opened = _dial(url, until)
     try:
+        opened.settimeout(_left(until))
         if url.is_unix:
-            opened.settimeout(timeout)
             opened.connect(url.socket_path)
         else:
             # Otherwise, a small request may wait until the server has acknowledged the previous

@@ -157,8 +157,9 @@ class Transport:
 
     def _close_idle(self) -> bool:
         """Close all idle connections, and return whether there were any."""
-        idle = [line for lines in self._idle.values() for line in lines]
-        self._idle = {}
+        pools, self._idle = self._idle, {}
+        # A copy, because a call that is just ending in another thread may add to it.
+        idle = [line for lines in pools.copy().values() for line in lines]
         for line in idle:
             line.close()
         return bool(idle)

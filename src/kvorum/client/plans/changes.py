@@ -162,7 +162,7 @@ class Following:
         if batch:
             self._next = reached + 1
             self.known = max(self.known, reached)
-            self._view.session.revision = max(self._view.session.revision, reached)
+            self._view.session.saw(reached)
         return batch
 
     def _progress(self, answer: pb.WatchResponse) -> Batch[Any]:

@@ -32,7 +32,7 @@ class SharedLeases:
         now."""
         shared = self._leases.get(ttl)
         begun = now()
-        if shared is None or begun >= shared[1] or not shared[2]:
+        if shared is None or begun >= shared[1] or shared[2] <= 0:
             longer = min(ttl + -(-ttl // 10), HIGHEST)
             request = pb.LeaseGrantRequest(TTL=longer)
             answer = yield from self._session.ask(GRANT, request, timeout, until=until)

@@ -8,19 +8,16 @@ import os
 import socket
 import ssl
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from kvorum.common.net.credentials import Credentials
 from kvorum.common.net.keepalive import keep_alive
 from kvorum.common.net.tls.context import OPENED
 from kvorum.common.net.tls.rules import Rules
-from kvorum.common.net.urls import NO_UNIX_SOCKETS, URL, to_look_up
+from kvorum.common.net.urls import HEAD_START, NO_UNIX_SOCKETS, URL, to_look_up
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
 
-HEAD_START: Final = 0.3
-"""Seconds before the next address of a host name is tried in parallel (RFC 8305). Otherwise, an
-address that drops all packets would use up the whole timeout."""
 _DEFAULT_PORTS = {False: 80, True: 443}
 
 _Address = tuple[int, Any]
@@ -164,9 +161,11 @@ async def _connected(
     except BaseException as error:
         opened.close()
         # uvloop and asyncio use their own messages for such errors. The system's message is the
-        # same for both, and says what happened.
-        if isinstance(error, OSError) and error.errno:
-            raise OSError(error.errno, os.strerror(error.errno)) from error
+        # same for both, and says what happened. An error with a Windows code already has it.
+        if isinstance(error, OSError) and error.errno and not getattr(error, "winerror", None):
+            # On Windows, ``strerror`` does not know the errors of sockets.
+            text = getattr(socket, "errorTab", {}).get(error.errno) or os.strerror(error.errno)
+            raise OSError(error.errno, text) from error
         raise
     return opened
 

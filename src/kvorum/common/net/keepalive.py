@@ -13,6 +13,7 @@ Go's network library."""
 
 _OPTIONS: Final = {
     "TCP_KEEPIDLE": IDLE_SECONDS,
+    "TCP_KEEPALIVE": IDLE_SECONDS,  # the same option on macOS
     "TCP_KEEPINTVL": IDLE_SECONDS,
     "TCP_KEEPCNT": PROBES,
 }
@@ -22,6 +23,6 @@ def keep_alive(sock: socket.socket) -> None:
     """Enable keep-alive for a TCP socket. Sockets accepted by a listening socket inherit it."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in _OPTIONS.items():
-        option = getattr(socket, name, None)  # macOS has no TCP_KEEPIDLE
+        option = getattr(socket, name, None)
         if option is not None:
             sock.setsockopt(socket.IPPROTO_TCP, option, value)

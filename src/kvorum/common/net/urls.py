@@ -19,6 +19,10 @@ _HOST_PORT: Final = re.compile(
 """As in Go, a host may contain any letters, but no escapes. An IPv6 address may end with a zone,
 such as ``%25eth0``."""
 
+HEAD_START: Final = 0.3
+"""Seconds before the next address of a host name is tried (RFC 8305). Otherwise, an address that
+drops all packets would use up the whole timeout."""
+
 NO_UNIX_SOCKETS: Final = "this system does not support Unix sockets: connect to host:port instead"
 """The reason why a ``unix://`` address cannot be used on Windows."""
 
