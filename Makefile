@@ -80,14 +80,22 @@ $(addprefix test-,$(PARTS)): test-%: $(VENV)/.ready
 		-m "$(if $(and $(HOT_AS),$(filter $*,$(HOT))),$(HOT_AS),not interop)" $(NOT_TWICE)
 
 # Run the tests that depend on Python's own libraries with the newest other Python that is installed here,
-# mostly because `ssl` becomes stricter. This takes 80 seconds of CPU time; the promises would take 30 more.
+# mostly because `ssl` becomes stricter. The client's tests run as in `make test-portable`.
+# This takes 80 seconds of CPU time; the promises would take 30 more.
 test-second: $(VENV)/.ready
 	@python=$$($(BIN)/python tools/second_python.py); \
 	test -n "$$python" || { echo "SKIPPED [1] make test-second: no second Python is installed"; exit 0; }; \
 	second=$(VENV)-$${python##*/python}; \
 	$(MAKE) --no-print-directory $$second/.ready PYTHON="$$python" && \
-	KVORUM_PLAIN=1 $$second/bin/python -m pytest -rsfE -o cache_dir=.pytest_cache/$@ -m "not interop" \
-		$(addprefix tests/,tls gateway client embed) --ignore=tests/client/promises
+	run() { KVORUM_PLAIN=1 $$second/bin/python -m pytest -rsfE -m "not interop" "$$@"; } && { \
+		run -o cache_dir=.pytest_cache/$@ $(addprefix tests/,tls gateway embed); first=$$?; \
+		export KVORUM_PORTABLE=1; \
+		run -o cache_dir=.pytest_cache/$@-client tests/client --ignore=tests/client/promises && exit $$first; }
+
+# Test the client and the recipes with Linux and the server's packages hidden from them: see
+# tests/support/portable.py.
+test-portable: $(VENV)/.ready
+	KVORUM_PLAIN=1 KVORUM_PORTABLE=1 $(PYTEST) -m "not interop" tests/client tests/recipes
 
 $(VENV)-%/.ready: BIN = $(@D)/bin
 $(VENV)-%/.ready: $(PROJECT)
@@ -246,6 +254,6 @@ blocking: $(VENV)/.ready
 lock: setup
 	$(BIN)/python -m pip freeze --exclude-editable > requirements.lock
 
-.PHONY: setup run test test-second test-compiled etcd37 check fix interop crash chaos soak sim fuzz bench docs recording pb settings \
+.PHONY: setup run test test-second test-portable test-compiled etcd37 check fix interop crash chaos soak sim fuzz bench docs recording pb settings \
 	blocking lock $(addprefix interop-,$(OTHER_PARTS)) $(addprefix test-,$(PARTS) rest) \
 	$(addprefix test-compiled-,$(HOT) rest)

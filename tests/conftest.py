@@ -17,6 +17,11 @@ from hypothesis import settings
 
 sys.path.append(str(Path(__file__).parent))
 
+from support.portable import PORTABLE, hide
+
+if PORTABLE:
+    hide()
+
 from chaos.etcd37 import etcd37, is_built, tools37
 from chaos.network import Network, why_not
 from support.binaries import Binaries, kvorum_binary, reference_binaries

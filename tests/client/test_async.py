@@ -10,13 +10,14 @@ from uuid import uuid4
 import pytest
 import uvloop
 from support.member import Member
+from support.portable import PORTABLE
 
 from kvorum import AsyncClient, AsyncTransaction, Busy, Get, Lost, Put
 
 Story = Callable[[AsyncClient], Awaitable[None]]
 
 
-@pytest.fixture(params=["asyncio", "uvloop"])
+@pytest.fixture(params=["asyncio"] if PORTABLE else ["asyncio", "uvloop"])
 def run(request: pytest.FixtureRequest, server: Member) -> Callable[[Story], None]:
     """Runs a story on either loop, with a client that has keys of its own."""
 

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import _thread
 import asyncio
+import signal
+import socket
 import socketserver
 import threading
 import time
 from collections.abc import Iterator
 
 import pytest
+from support.member import Member
+from support.portable import PORTABLE
 
 from kvorum import AsyncClient, Client, Lost, Unavailable
 from kvorum.testing import Factory
@@ -52,6 +57,36 @@ def test_a_server_that_hangs(kvorum_factory: Factory) -> None:
                 for text in failures(one.with_options(timeout=0.3)):
                     assert text.endswith(f"{member.url}: no response in time")
         member.resume()
+
+
+def test_ctrl_c_ends_a_call_to_a_server_that_hangs(kvorum_factory: Factory) -> None:
+    def press() -> None:
+        if PORTABLE:  # as on Windows, this does not end a system call
+            _thread.interrupt_main()
+        else:
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+    with kvorum_factory.member() as member, Client(member.endpoint, timeout=60) as db:
+        db.put("a", "")
+        member.pause()
+        began = time.monotonic()
+        threading.Timer(0.3, press).start()
+        with pytest.raises(KeyboardInterrupt):
+            db.put("a", "")
+        assert time.monotonic() - began < 20
+
+
+def test_an_address_that_does_not_respond_leaves_time_for_the_next(
+    store_of_ours: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As on Windows with ``localhost``, if the server does not listen on IPv6."""
+    # Linux ignores further attempts to connect while a listener's queue is full.
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as full:
+        addresses = [full.getsockname(), ("127.0.0.1", store_of_ours.client_port)]
+        with socket.create_connection(addresses[0]), Client("both:1", timeout=10) as db:
+            found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", one) for one in addresses]
+            monkeypatch.setattr(socket, "getaddrinfo", lambda *_: found)
+            assert db.revision()
 
 
 def test_a_lock_that_does_not_wait_tries_each_server_once(kvorum_factory: Factory) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import pytest
 from support.member import Member
+from support.portable import posix_only
 
 from kvorum import Client, Compacted, Entry, Lost, OutcomeUnknown, Put, Refused
 from kvorum.client.blocking.line import Line
@@ -150,6 +151,7 @@ def test_keys_with_a_ttl_share_a_lease_that_lives_long_enough(db: Client) -> Non
     assert leases[0] == leases[1] == leases[2] != leases[3]
 
 
+@posix_only("clock_gettime")
 def test_a_shared_lease_grows_old_while_this_machine_sleeps(
     db: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,48 +1,70 @@
-"""The client works without Linux and without the server's packages. Both are hidden only from the
-client's process, so the server is a normal one."""
+"""The tests that releases run on other systems pass here, and `support.portable` does hide Linux
+from the client."""
 
 from __future__ import annotations
 
-import json
+import os
 import subprocess
-import sys
 from pathlib import Path
 
-import pytest
 from support.certificates import Authority
+from support.member import MemberFactory
+from support.portable import python
 from support.ports import free_port
 
-from kvorum import embed
 
-PROGRAM = Path(__file__).with_name("portable_program.py")
-
-
-def run(directory: Path, *arguments: str) -> str:
-    command = [sys.executable, PROGRAM, *arguments]
-    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
-    # An error in a background thread or task only shows on stderr.
-    assert (done.returncode, done.stderr) == (0, ""), done.stderr
+def run(program: str, **variables: str) -> str:
+    env = os.environ | variables
+    command = python(program, portable=True)
+    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, ""), done.stdout + done.stderr
     return done.stdout
 
 
-def test_the_client_the_recipes_and_the_pytest_plugin_can_be_imported(tmp_path: Path) -> None:
-    run(tmp_path, "imports")
+def test_the_tests_for_other_systems_pass_over_tls(
+    members: MemberFactory, kvorum: Path, tmp_path: Path
+) -> None:
+    authority = Authority(tmp_path / "ca")
+    ada, url = authority.issue("ada"), f"https://127.0.0.1:{free_port()}"
+    members(kvorum).also_at(url, authority.issue("server"), authority.ca).start()
+    arguments = [str(Path(__file__).parents[1] / "portable"), f"--basetemp={tmp_path / 'tests'}"]
+    run(
+        f"import pytest; raise SystemExit(pytest.main({arguments!r}))",
+        PYTEST_DISABLE_PLUGIN_AUTOLOAD="1",
+        PYTEST_ADDOPTS="",
+        ETCDCTL_ENDPOINTS=url,
+        ETCDCTL_CACERT=authority.ca,
+        ETCDCTL_CERT=ada.cert,
+        ETCDCTL_KEY=ada.key,
+    )
 
 
-@pytest.mark.parametrize("scheme", ["http", "https"])
-def test_both_clients_work(scheme: str, tmp_path: Path) -> None:
-    url = f"{scheme}://127.0.0.1:{free_port()}"
-    of_server, of_client = {}, {}
-    if scheme == "https":
-        authority = Authority(tmp_path / "ca")
-        server, ada = authority.issue("server"), authority.issue("ada")
-        of_server = {
-            "cert_file": server.cert,
-            "key_file": server.key,
-            "trusted_ca_file": authority.ca,
-            "client_cert_auth": True,
-        }
-        of_client = {"cacert": authority.ca, "cert": ada.cert, "key": ada.key}
-    with embed.run(data_dir=str(tmp_path / "data"), listen_client_urls=url, **of_server):
-        printed = run(tmp_path, url, json.dumps(of_client))
-    assert printed.count("does not support Unix sockets") == 2
+PLANTED = """
+import asyncio
+from kvorum import Client, Unavailable
+from kvorum.common.net import keepalive
+
+loop = asyncio.new_event_loop()
+for line in [
+    "import fcntl", "import uvloop", "import kvorum.member", "from os import fork",
+    "socket.MSG_DONTWAIT", "import select; select.poll", "loop.add_reader(0, print)",
+]:
+    try:
+        exec(line, vars(keepalive), {"loop": loop})
+        print("not hidden:", line)
+    except (AttributeError, ImportError, NotImplementedError):
+        pass
+loop.close()
+
+with Client("unix://socket:0", timeout=0.1) as db:
+    for call in (db.revision, db.lock("a").acquire):
+        try:
+            call()
+        except Unavailable as error:
+            print(error)
+"""
+
+
+def test_linux_is_hidden_from_the_client() -> None:
+    printed = run(PLANTED).splitlines()
+    assert ["does not support Unix sockets" in line for line in printed] == [True, True], printed

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
+from importlib import import_module
 from math import inf, nan
 from pathlib import Path
 from typing import Any
 
 import pytest
 from support.certificates import Authority, put, replace
+from support.member import MemberFactory
 from support.ports import free_port
 
-import kvorum
-from kvorum import AsyncClient, Client, Key, Put, Refused, Unavailable, embed
+from kvorum import AsyncClient, Client, Key, Put, Refused, Unavailable
 from kvorum.client.blocking.held import Held
 from kvorum.recipes import Barrier, Queue, ReadWriteLock, Semaphore
 
@@ -161,23 +162,23 @@ def test_what_is_shown_has_no_password() -> None:
     db = Client("http://ada:secret@a:1").namespace("config/")
     assert repr(db) == "<Client of http://a:1, 'config/'>"
     assert "secret" not in repr(db._view.session.settings)
-    assert "Client" in dir(kvorum)
+    assert "Client" in dir(import_module("kvorum"))
 
 
-def test_certificates_are_taken_up_when_their_files_change(tmp_path: Path) -> None:
+def test_certificates_are_taken_up_when_their_files_change(
+    members: MemberFactory, kvorum: Path, tmp_path: Path
+) -> None:
     authority = Authority(tmp_path / "old")
     server, ada = authority.issue("server"), authority.issue("ada")
     url = f"https://127.0.0.1:{free_port()}"
 
-    def serve() -> AbstractContextManager[object]:
-        return embed.run(
-            data_dir=str(tmp_path / "data"),
-            listen_client_urls=url,
-            cert_file=server.cert,
-            key_file=server.key,
-            trusted_ca_file=authority.ca,
-            client_cert_auth=True,
-        )
+    member = members(kvorum).also_at(url, server, authority.ca)
+
+    @contextmanager
+    def serve() -> Iterator[None]:
+        member.start()
+        yield
+        member.stop()
 
     def ask_async(**more: Any) -> object:
         async def ask() -> object:

@@ -6,6 +6,7 @@ import threading
 import time
 
 import pytest
+from support.portable import posix_only
 
 from kvorum import Change, Client, Compacted, Stale
 
@@ -114,6 +115,7 @@ def test_a_mirror_follows(db: Client) -> None:
     assert [change.key for change in told] == ["5", *"012345"]
 
 
+@posix_only("clock_gettime")
 def test_a_mirror_grows_old_while_this_machine_sleeps(
     db: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

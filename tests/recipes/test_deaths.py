@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 
 import pytest
 from support.member import Member
+from support.portable import python
 
 from kvorum import Busy, Client
 from kvorum.recipes import Barrier, Queue, ReadWriteLock
@@ -33,7 +33,7 @@ def test_a_holder_dies(store: Member, db: Client, name: str) -> None:
     queue = Queue(db, f"{name}/queue")
     queue.put("mail")
     process = subprocess.Popen(
-        [sys.executable, "-c", HOLDER, store.endpoint, name],
+        [*python(HOLDER), store.endpoint, name],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,

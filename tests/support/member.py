@@ -12,11 +12,14 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from support.forked import Forked, launcher
 from support.ports import free_port
 from support.wait import wait_for
+
+if TYPE_CHECKING:
+    from support.certificates import Pair
 
 READY_SECONDS = 60.0
 STOP_SECONDS = 30.0
@@ -94,6 +97,17 @@ class Member:
             f"--initial-cluster={self.initial or f'{self.name}={peer}'}",
             *self.flags,
         ]
+
+    def also_at(self, url: str, pair: Pair, ca: str) -> Member:
+        """Also serve clients over TLS at ``url``, if they have a certificate from this CA."""
+        self.flags += [
+            f"--listen-client-urls=http://{self.endpoint},{url}",
+            f"--cert-file={pair.cert}",
+            f"--key-file={pair.key}",
+            f"--trusted-ca-file={ca}",
+            "--client-cert-auth",
+        ]
+        return self
 
     def spawn(self, extra_env: Mapping[str, str] | None = None) -> None:
         """Start the process and return at once.

@@ -5,13 +5,13 @@ from __future__ import annotations
 import gc
 import os
 import subprocess
-import sys
 import threading
 import time
 import warnings
 from collections.abc import Callable, Iterator
 
 import pytest
+from support.portable import posix_only, python
 
 from kvorum import Change, Client, Refused, Stale, Unavailable
 from kvorum.client.blocking.line import Line
@@ -53,9 +53,7 @@ db = Client({member.endpoint!r})
 stack = ExitStack()
 kept = stack.enter_context(db.{held})
 """
-    done = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, timeout=PATIENCE, check=True
-    )
+    done = subprocess.run(python(program), capture_output=True, timeout=PATIENCE, check=True)
     assert (done.stdout, done.stderr) == (b"", b"")
     assert not leases(db)
 
@@ -71,7 +69,7 @@ async def main():
     await kept.__aenter__()
 asyncio.run(main())
 """
-    subprocess.run([sys.executable, "-c", program], timeout=PATIENCE, check=True)
+    subprocess.run(python(program), timeout=PATIENCE, check=True)
     assert not leases(db)
 
 
@@ -124,6 +122,7 @@ def test_what_nobody_has_any_more_is_given_back(db: Client) -> None:
         assert changes.wait(PATIENCE).entry is None
 
 
+@posix_only("fork")
 def test_a_mirror_says_that_it_does_not_work_in_a_fork(db: Client) -> None:
     with db.mirror() as mirror:
         child = os.fork()

@@ -18,6 +18,7 @@ from types import FrameType
 from typing import Any, Final
 
 import pytest
+from support.portable import posix_only
 
 import kvorum.client
 from kvorum import AsyncClient, Client
@@ -248,6 +249,7 @@ async def work_in_a_loop(endpoint: str, parents: AsyncClient) -> None:
         await db.get("child")
 
 
+@posix_only("fork")
 def test_a_fork_at_any_line_in_a_loop(member: Member) -> None:
     """Each child works with a loop of its own and ends as those of multiprocessing do; the parent
     has what it had. One that ends its copy of the loop breaks that of its parent, without us."""
@@ -288,6 +290,7 @@ def test_a_fork_at_any_line_in_a_loop(member: Member) -> None:
     assert not any(forked.values()), [line for line, status in forked.items() if status]
 
 
+@posix_only("fork")
 def test_a_fork_at_any_line(member: Member) -> None:
     """The child ends, and the parent has what it had."""
     points = [item for item in lines(member, blocking).items() if "/blocking/" in item[0][0]]

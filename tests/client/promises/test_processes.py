@@ -7,11 +7,11 @@ import pickle
 import select
 import signal
 import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from support.portable import posix_only, python
 
 from kvorum import Client, Lost, Put
 from kvorum.testing import Cluster, Factory, Member
@@ -37,6 +37,7 @@ def test_nothing_runs_that_was_not_asked_for(member: Member) -> None:
         db.put("a", "")
 
 
+@posix_only("fork")
 def test_a_fork_makes_connections_of_its_own(member: Member) -> None:
     with Client(member.endpoint) as db, db.lock("l") as lock:
         db.put("a", "parent")
@@ -93,7 +94,7 @@ with Client({member.endpoint!r}) as db:
 """
     with Client(member.endpoint) as db, db.lock("taken"):
         process = subprocess.Popen(
-            [sys.executable, "-c", program],
+            python(program),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

@@ -1,0 +1,144 @@
+"""Hides Linux and the server's packages from the client, if ``KVORUM_PORTABLE=1`` is set.
+
+Only the client's own modules are affected: the client, the recipes and the part of ``common`` that
+they load. Their imports are checked, and they get reduced copies of modules such as ``os``. The
+tests and the standard library still need Linux to run servers, so they see everything. Servers run
+in other processes, where nothing is hidden.
+
+This is a variable and not an option of pytest, because it must take effect before any
+``conftest.py`` imports the client. Use `python` to start a client in another process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import builtins
+import os
+import socket
+import sys
+import time
+from collections.abc import Callable
+from importlib import import_module
+from pathlib import Path
+from pkgutil import walk_packages
+from types import ModuleType
+from typing import Any, Final
+
+import pytest
+
+PORTABLE: Final = os.environ.get("KVORUM_PORTABLE") == "1"
+
+COMMON_NAMES: Final = {
+    "errno": "EEXIST",
+    "mmap": "",
+    "os": "O_RDONLY O_RDWR PathLike SEEK_SET close environ fspath fstat fsync getpid lseek name"
+    " open path pipe read replace sep stat strerror write",
+    "select": "select",
+    "selectors": "",
+    "signal": "SIGINT SIGTERM",
+    "socket": "AF_INET AF_INET6 AI_NUMERICHOST IPPROTO_TCP SHUT_RDWR SOCK_STREAM SOL_SOCKET"
+    " SO_KEEPALIVE TCP_NODELAY close gaierror getaddrinfo gethostname socket",
+    "time": "monotonic perf_counter sleep time time_ns",
+}
+"""All that the client sees of the modules that differ between systems. Only add a name if both
+Windows and macOS have it."""
+_UNIX_MODULES: Final = "ctypes curses fcntl grp posix pty pwd readline resource syslog termios tty"
+"""ctypes exists everywhere, but the libraries that it loads do not."""
+_UNIX_METHODS: Final = {
+    socket.socket: "recvmsg recvmsg_into sendmsg",
+    asyncio.SelectorEventLoop: "add_reader add_writer remove_reader remove_writer"
+    " add_signal_handler remove_signal_handler create_unix_connection create_unix_server",
+}
+"""The default event loop on Windows has none of these methods."""
+_PACKAGES: Final = {"kvorum", "google", "hpack", *sys.stdlib_module_names}
+_OPTIONAL: Final = {"msgspec", "opentelemetry"}
+"""Extras, which the client may import on first use, but not while it is loading."""
+_SERVER: Final = ("kvorum.commands", "kvorum.embed", "kvorum.member", "kvorum.sidecar")
+_TICK: Final = 1 / 64
+"""The resolution of the monotonic clock on Windows before Python 3.13, in seconds."""
+
+
+def posix_only(what: str) -> pytest.MarkDecorator:
+    """Return a mark that skips a test of something that Windows does not have."""
+    return pytest.mark.skipif(PORTABLE, reason=f"Windows has no {what}")
+
+
+def python(program: str, *, portable: bool = PORTABLE) -> list[str]:
+    """Return the command that runs a client program, given as source code."""
+    if portable:
+        program = f"import runpy; runpy.run_path({str(Path(__file__))!r})['hide']()\n{program}"
+    return [sys.executable, "-c", program]
+
+
+def hide() -> None:
+    """Import the whole client with everything hidden from it, and keep it that way."""
+    assert "kvorum.client" not in sys.modules, "the client was imported too early"
+    before = set(sys.modules)
+    client: set[str] = set()
+
+    def is_client(module: str) -> bool:
+        # While the client is loading, it consists of all the modules that it loads.
+        return module in client if client else module.startswith("kvorum.")
+
+    # pytest adds an import of itself to the modules whose assertions it rewrites.
+    allowed = (_PACKAGES - {*_UNIX_MODULES.split()}) | {"_pytest"}
+    builtins.__import__ = _checked_import(is_client, allowed)
+    for package in ("kvorum.client", "kvorum.recipes"):
+        for found in walk_packages(import_module(package).__path__, f"{package}."):
+            if found.name != "kvorum.client.tracing":  # it would turn tracing on
+                import_module(found.name)
+    loaded = {name for name in set(sys.modules) - before if name.startswith("kvorum.")}
+    assert not any(name.startswith(_SERVER) for name in loaded), loaded
+    import_module("kvorum.testing.plugin")  # must be importable, but its fixtures need the server
+    client.update(loaded, ["kvorum.client.tracing"])
+    allowed.update(_OPTIONAL)
+    for owner, names in _UNIX_METHODS.items():
+        for name in names.split():
+            setattr(owner, name, _checked_method(getattr(owner, name), is_client))
+
+
+def _checked_import(
+    is_client: Callable[[str], bool], allowed: set[str]
+) -> Callable[..., ModuleType]:
+    load = builtins.__import__
+    reduced = {name: _reduced(name, names.split()) for name, names in COMMON_NAMES.items()}
+    vars(reduced["os"])["name"] = "nt"
+    vars(reduced["time"])["monotonic"] = lambda: time.monotonic() // _TICK * _TICK
+
+    def checked(name: str, globals: Any = None, *more: Any, **named: Any) -> ModuleType:
+        importer = (globals or {}).get("__name__") or ""
+        # C functions that import a module pass an empty list of names; statements never do.
+        if not is_client(importer) or more[1:2] == ([],):
+            return load(name, globals, *more, **named)
+        if name in reduced:
+            return reduced[name]
+        is_for_plugin = name == "pytest" and importer.startswith("kvorum.testing")
+        if name.startswith(_SERVER) or not (name.partition(".")[0] in allowed or is_for_plugin):
+            raise ModuleNotFoundError(f"{name} is hidden from the client", name=name)
+        return load(name, globals, *more, **named)
+
+    return checked
+
+
+def _reduced(name: str, names: list[str]) -> ModuleType:
+    module = import_module(name)
+    copy = ModuleType(name)
+
+    def find(attribute: str) -> Any:
+        if attribute not in names and not attribute.startswith("__"):
+            raise AttributeError(f"{name}.{attribute} is hidden from the client: see COMMON_NAMES")
+        return getattr(module, attribute)  # looked up each time, because tests replace some
+
+    vars(copy)["__getattr__"] = find
+    return copy
+
+
+def _checked_method(
+    method: Callable[..., Any], is_client: Callable[[str], bool]
+) -> Callable[..., Any]:
+    def checked(*args: Any, **named: Any) -> Any:
+        if is_client(sys._getframe(1).f_globals.get("__name__", "")):
+            raise NotImplementedError(f"{method.__name__} is hidden from the client")
+        return method(*args, **named)
+
+    return checked
