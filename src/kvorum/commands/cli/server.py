@@ -9,7 +9,6 @@ import sys
 from kvorum.common import stdio
 
 _HAS_ASSERTIONS = __debug__
-_SUBCOMMANDS = ("gateway", "grpc-proxy")
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -30,10 +29,14 @@ def main(argv: list[str] | None = None) -> int:
 
         sys.stdout.write(version_text())
         return 0
-    refusal = _refusal(args)
-    if refusal:
-        sys.stderr.write(f"kvorum: {refusal}\n")
+    if not _HAS_ASSERTIONS:
+        reason = "will not run under python -O, which removes the assertions that protect the data"
+        sys.stderr.write(f"kvorum: {reason}\n")
         return 1
+    if args[:1] in (["gateway"], ["grpc-proxy"]):
+        from kvorum.commands.cli.proxies import main as proxies
+
+        return proxies(args)
     if args[:1] == ["service"]:
         from kvorum.commands.cli.service import main as service
 
@@ -47,14 +50,6 @@ def main(argv: list[str] | None = None) -> int:
         from kvorum.commands.cli.start import start, start_up
 
     return start_up(args[1:]) if args[:1] == ["up"] else start(args)
-
-
-def _refusal(args: list[str]) -> str:
-    if not _HAS_ASSERTIONS:
-        return "will not run under python -O, which removes the assertions that protect the data"
-    if args and args[0] in _SUBCOMMANDS:
-        return f"the subcommand {args[0]} is not supported by this version"
-    return ""
 
 
 if __name__ == "__main__":

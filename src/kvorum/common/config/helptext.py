@@ -25,6 +25,9 @@ Usage:
   kvorum service install
     Run this machine's member under systemd. See `kvorum service --help`.
 
+  kvorum gateway start | kvorum grpc-proxy start
+    Forward connections to a cluster, or serve its API and merge requests. Add --help for the flags.
+
   kvorum --version
     Print the version and exit.
 

@@ -45,7 +45,8 @@ class Security:
             self._meet_peers(config)
         except BadCredentials as error:
             raise StartError(str(error)) from error
-        self._following = asyncio.create_task(self._follow()) if self._credentials else None
+        files = self._credentials
+        self._following = asyncio.create_task(follow_files(files)) if files else None
 
     def _serve_clients(self, config: ServerConfig) -> None:
         rules = client_rules(config)
@@ -84,18 +85,6 @@ class Security:
         lg.info(message, tls_info=str(rules), cipher_suites=rules.cipher_suites)
         return credentials
 
-    async def _follow(self) -> None:
-        while True:
-            await asyncio.sleep(LOOK_SECONDS)
-            for credentials in self._credentials:
-                files = credentials.rules.files
-                try:
-                    if await asyncio.to_thread(credentials.look):
-                        lg.info("reloaded changed certificates", files=files)
-                except BadCredentials as error:
-                    msg = "cannot load changed certificates, keeping the previous ones"
-                    lg.warn(msg, files=files, error=error)
-
     def close(self) -> None:
         """Abort all pending handshakes, and stop checking files for changes."""
         if self._following is not None:
@@ -103,6 +92,20 @@ class Security:
         for acceptor in (self.clients, self.metrics, self.peers):
             if acceptor is not None:
                 acceptor.close()
+
+
+async def follow_files(all_credentials: list[Credentials]) -> None:
+    """Reload certificates, keys, CAs and revocation lists whenever their files change."""
+    while True:
+        await asyncio.sleep(LOOK_SECONDS)
+        for credentials in all_credentials:
+            files = credentials.rules.files
+            try:
+                if await asyncio.to_thread(credentials.look):
+                    lg.info("reloaded changed certificates", files=files)
+            except BadCredentials as error:
+                msg = "cannot load changed certificates, keeping the previous ones"
+                lg.warn(msg, files=files, error=error)
 
 
 def _make_own_certificates(config: ServerConfig) -> None:

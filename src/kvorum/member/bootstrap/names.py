@@ -6,6 +6,8 @@ import asyncio
 import socket
 from typing import TYPE_CHECKING, NamedTuple
 
+from kvorum.common.net.urls import URL
+
 if TYPE_CHECKING:
     from dns.asyncresolver import Resolver
 
@@ -20,6 +22,16 @@ class SrvRecord(NamedTuple):
 
     target: str
     port: int
+    priority: int = 0
+    weight: int = 0
+
+    @property
+    def host(self) -> str:
+        return self.target.rstrip(".")
+
+    @property
+    def address(self) -> str:
+        return f"{self.host}:{self.port}"
 
 
 class Names:
@@ -54,5 +66,24 @@ class Names:
             raise LookupFailed(f"lookup {name}: no such host") from error
         except dns.exception.DNSException as error:
             raise LookupFailed(f"lookup {name}: {error}") from error
-        records = sorted((r.priority, -r.weight, r.target.to_text(), r.port) for r in answer)
-        return [SrvRecord(target, port) for _, _, target, port in records]
+        records = [SrvRecord(r.target.to_text(), r.port, r.priority, r.weight) for r in answer]
+        return sorted(records, key=lambda record: (record.priority, -record.weight, record))
+
+
+async def client_services(
+    names: Names, domain: str, suffix: str, *, plain: bool
+) -> dict[URL, SrvRecord]:
+    """Return the client URLs that a domain lists, with their records. ``plain`` includes those
+    without TLS. ``suffix`` is etcd's ``--discovery-srv-name``. Raises OSError if there are none."""
+    found: dict[URL, SrvRecord] = {}
+    problems = []
+    for scheme, service in (("https", "etcd-client-ssl"), ("http", "etcd-client"))[: 1 + plain]:
+        try:
+            records = await names.services(f"{service}-{suffix}" if suffix else service, domain)
+        except OSError as error:
+            problems.append(str(error))
+        else:
+            found |= {URL(scheme, record.address): record for record in records}
+    if not found:
+        raise LookupFailed(f"dns lookup errors: {' and '.join(problems)}")
+    return found

@@ -111,7 +111,7 @@ class StreamCall:
         assert self._status is not None
         code, message = self._status
         if code:
-            raise RpcError(code, message)
+            raise RpcError(code, message, unprocessed=self.rpc.unprocessed)
 
     def _on_message(self, message: bytes) -> None:
         self._messages.append(message)

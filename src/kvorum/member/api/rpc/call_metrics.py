@@ -41,7 +41,17 @@ def count_calls(
     """Connect the metrics of calls to the counters of the methods. ``sources`` provide the bytes of
     messages. ``operations`` counts the ranges in transactions, which are added."""
     labels = {path: METHODS[path].labels for path in methods}
-    grpc, client = telemetry.grpc, telemetry.client
+    client = telemetry.client
+    follow_methods(telemetry.grpc, methods)
+    client.requests.follow(lambda: _requests(methods, labels))
+    client.received_bytes.follow(_never_less(lambda: _message_bytes(methods, sources)[0]))
+    client.sent_bytes.follow(_never_less(lambda: _message_bytes(methods, sources)[1]))
+    telemetry.mvcc.ranges.follow(lambda: operations.ranges + _range_calls(methods))
+
+
+def follow_methods(grpc: GrpcMetrics, methods: Mapping[str, Method]) -> None:
+    """Connect gRPC's standard metrics to the counters of the methods."""
+    labels = {path: METHODS[path].labels for path in methods}
     grpc.started.follow(lambda: {labels[p]: m.started for p, m in methods.items()})
     grpc.received.follow(lambda: {labels[p]: m.received for p, m in methods.items()})
     grpc.sent.follow(lambda: {labels[p]: m.sent for p, m in methods.items()})
@@ -52,10 +62,6 @@ def count_calls(
             for code, name in enumerate(GRPC_CODES)
         }
     )
-    client.requests.follow(lambda: _requests(methods, labels))
-    client.received_bytes.follow(_never_less(lambda: _message_bytes(methods, sources)[0]))
-    client.sent_bytes.follow(_never_less(lambda: _message_bytes(methods, sources)[1]))
-    telemetry.mvcc.ranges.follow(lambda: operations.ranges + _range_calls(methods))
 
 
 def _requests(methods: Mapping[str, Method], labels: Mapping[str, tuple[str, ...]]) -> Samples:

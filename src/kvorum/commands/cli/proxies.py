@@ -1,0 +1,250 @@
+"""``kvorum gateway start`` and ``kvorum grpc-proxy start``, with etcd's flags."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections.abc import Awaitable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import uvloop
+from cryptography import x509
+
+from kvorum.client.settings import CONNECT_TIME, parse_endpoint
+from kvorum.commands.cli import process
+from kvorum.commands.tools import program
+from kvorum.commands.tools.errors import Failure
+from kvorum.commands.tools.options import BOOL, DURATION, INT, STRING, STRINGS, UINT, Command, Flag
+from kvorum.commands.tools.options import Invocation as Flags
+from kvorum.common import log
+from kvorum.common.config import ServerConfig
+from kvorum.common.config.check_tls import check_tls
+from kvorum.common.h2.client.channel import Channel
+from kvorum.common.h2.core.limits import Limits
+from kvorum.common.h2.server import GrpcServer
+from kvorum.common.net.credentials import Credentials
+from kvorum.common.net.dialer import Dialer
+from kvorum.common.net.tls.rules import Rules
+from kvorum.common.net.urls import URL, parse_url, parse_urls
+from kvorum.member.api.listeners import Bound, Listeners
+from kvorum.member.api.security import Security, follow_files
+from kvorum.member.api.sizes import client_limits
+from kvorum.member.bootstrap.names import Names, SrvRecord, client_services
+from kvorum.member.peer.http_client import HttpClient
+from kvorum.member.server.errors import StartError
+from kvorum.proxy.gateway import Gateway
+from kvorum.proxy.service import Options, Proxy
+from kvorum.proxy.upstream import Upstream
+from kvorum.proxy.web import http_handler
+
+_COMMON: Final = (
+    Flag("listen-addr", STRING, "host and port to listen on", "127.0.0.1:23790"),
+    Flag("endpoints", STRINGS, "addresses of the members", ["127.0.0.1:2379"]),
+    Flag("discovery-srv", STRING, "domain whose SRV records list the members"),
+    Flag("discovery-srv-name", STRING, "suffix of the service name in those records"),
+    Flag("insecure-discovery", BOOL, "also use listed members that TLS cannot verify"),
+)
+_GATEWAY: Final = (
+    Flag("retry-delay", DURATION, "how long to avoid a member that did not respond", 60.0),
+    Flag("trusted-ca-file", STRING, "CA that verifies the members listed in SRV records"),
+)
+_PROXY: Final = (
+    Flag(
+        "advertise-client-url",
+        STRING,
+        "address in member lists",
+        "127.0.0.1:23790",
+    ),
+    Flag("resolver-prefix", STRING, "prefix of the keys in which all proxies register"),
+    Flag("resolver-ttl", INT, "seconds until the registration of a stopped proxy expires"),
+    Flag("namespace", STRING, "prefix to add to all keys"),
+    Flag("endpoints-auto-sync-interval", DURATION, "how often to ask for the members' addresses"),
+    Flag("metrics-addr", STRING, "additional URL for /metrics and /health"),
+    Flag("cacert", STRING, "CA that verifies the members"),
+    Flag("cert", STRING, "certificate for connections to members, without a common name"),
+    Flag("key", STRING, "key of --cert"),
+    Flag("insecure-skip-tls-verify", BOOL, "do not verify the members; only for tests"),
+    Flag("cert-file", STRING, "certificate to present to clients"),
+    Flag("key-file", STRING, "key of --cert-file"),
+    Flag("trusted-ca-file", STRING, "require client certificates that this CA has signed"),
+    Flag("client-crl-file", STRING, "list of revoked client certificates"),
+    Flag("auto-tls", BOOL, "generate a certificate to present to clients"),
+    Flag("self-signed-cert-validity", UINT, "years for which that certificate is valid", 1),
+    Flag("data-dir", STRING, "directory for that certificate", "default.proxy"),
+    Flag("listen-cipher-suites", STRINGS, "TLS 1.2 cipher suites for clients"),
+    Flag("tls-min-version", STRING, "lowest TLS version for clients", "TLS1.2"),
+    Flag("tls-max-version", STRING, "highest TLS version for clients"),
+    Flag("max-send-bytes", INT, "largest request to send to a member", 1572864),
+    Flag("max-recv-bytes", INT, "largest response to accept from a member", 2**31 - 1),
+    Flag("max-concurrent-streams", UINT, "most calls at once per client connection", 2**32 - 1),
+    Flag("dial-keepalive-time", DURATION, "how often to ping a silent member; 0 for never", 6.0),
+    Flag("dial-keepalive-timeout", DURATION, "how long to wait for the member's reply", 3.0),
+    Flag("permit-without-stream", BOOL, "also ping members while no call is running"),
+    Flag("grpc-keepalive-interval", DURATION, "how often to ping a silent client", 7200.0),
+    Flag("grpc-keepalive-timeout", DURATION, "how long to wait for the client's reply", 20.0),
+    Flag("grpc-keepalive-min-time", DURATION, "shortest time between a client's pings", 5.0),
+    Flag("experimental-serializable-ordering", BOOL, "never let reads go back to older revisions"),
+    Flag("experimental-enable-grpc-logging", BOOL, "log every call"),
+    Flag("experimental-leasing-prefix", STRING, "not supported"),
+    Flag("enable-pprof", BOOL, "serve profiles at /debug/pprof/"),
+    Flag("debug", BOOL, "log at the debug level"),
+)
+_GROUPS: Final = (
+    ("gateway", "Forward TCP connections to the members of a cluster", "gateway", _GATEWAY),
+    ("grpc-proxy", "Serve a cluster's gRPC API, and merge requests", "grpc_proxy", _PROXY),
+)
+_LIKE_A_MEMBER: Final = """cert-file key-file trusted-ca-file auto-tls self-signed-cert-validity
+data-dir tls-min-version tls-max-version max-concurrent-streams grpc-keepalive-interval
+grpc-keepalive-timeout grpc-keepalive-min-time"""
+
+lg = log.get_logger()
+
+
+def main(args: list[str]) -> int:
+    """Run one of the commands until a signal stops it. Return the exit code if it cannot start."""
+    groups = (
+        Command(name, about, commands=[Command("start", about, run, *_COMMON, *flags)])
+        for name, about, run, flags in _GROUPS
+    )
+    return program.main(Command("kvorum", "", commands=groups), args, run=_run)
+
+
+def _run(flags: Flags) -> int:
+    if flags.words:
+        raise Failure(f'unexpected argument "{flags.words[0]}": separate endpoints with commas')
+    log.configure(level="debug" if flags.given.get("debug") else "info")
+    process.take_signals()
+    process.prepare()
+    try:
+        uvloop.run(gateway(flags) if flags.command.run == "gateway" else grpc_proxy(flags))
+    except (OSError, ValueError, StartError) as error:
+        raise Failure(str(error)) from None
+    return 0
+
+
+async def _serve(message: str, *chores: Awaitable[None], **fields: Any) -> None:
+    """Announce that the program is ready, and run the ``chores`` until a signal arrives."""
+    loop = asyncio.get_running_loop()
+    loop.set_exception_handler(process.loop_failed)
+    for number in process.STOP_SIGNALS:  # there is nothing to save, but process 1 needs a handler
+        loop.add_signal_handler(number, lambda number: os._exit(process.end_by(number)), number)
+    lg.info(message, **fields)
+    process.notify_init_daemon()
+    await asyncio.gather(asyncio.Event().wait(), *chores)
+
+
+async def gateway(flags: Flags) -> None:
+    members = await _members(flags, flags["trusted-ca-file"], secure=False)
+    [(url, sockets)] = _listen(_address(flags, secure=False), members)
+    forward = Gateway(list(members.values()), flags["retry-delay"]).serve
+    for listening in sockets:
+        await asyncio.start_server(forward, sock=listening, backlog=1024)
+    endpoints = [member.address for member in members.values()]
+    await _serve("ready to proxy client requests", endpoints=endpoints, address=url.netloc)
+
+
+async def grpc_proxy(flags: Flags) -> None:
+    config, dialing = _settings(flags), _dialing(flags)
+    members = await _members(flags, flags["cacert"], secure=dialing is not None)
+    limits = Limits(
+        max_receive_message=flags["max-recv-bytes"] if flags["max-recv-bytes"] > 0 else 2**31 - 1,
+        keepalive_interval=flags["dial-keepalive-time"],
+        keepalive_timeout=flags["dial-keepalive-timeout"],
+        permit_without_stream=flags["permit-without-stream"],
+    )
+    connect = partial(Channel, credentials=dialing, limits=limits, connect_timeout=CONNECT_TIME)
+    upstream = Upstream(list(members), connect, flags["max-send-bytes"])
+    proxy = Proxy(upstream, Options(*(flags[name.replace("_", "-")] for name in Options._fields)))
+    web = partial(http_handler, proxy, HttpClient(Dialer(dialing)))
+    listeners = Listeners(reuse_port=False)
+    serve = partial(listeners.serve, acceptor=Security(config).clients)
+    bound = _listen(config.listen_client_urls[0], members)
+    server = GrpcServer(proxy.methods, web(pprof=flags["enable-pprof"]), client_limits(config))
+    await serve(bound, server)
+    await serve(listeners.bind(config.listen_metrics_urls), GrpcServer({}, web(pprof=False)))
+    chores = [follow_files([dialing])] if dialing else []
+    if flags["resolver-prefix"]:
+        chores.append(proxy.register(flags["resolver-ttl"]))
+    if flags["endpoints-auto-sync-interval"] > 0:
+        chores.append(upstream.sync(flags["endpoints-auto-sync-interval"]))
+    await _serve("started gRPC proxy", *chores, address=bound[0][0].netloc)
+
+
+def _settings(flags: Flags) -> ServerConfig:
+    """Check the flags, and return those that concern clients as the settings of a member."""
+    if flags["experimental-leasing-prefix"]:
+        raise Failure("--experimental-leasing-prefix is not supported: Kvorum has no leasing cache")
+    if bool(flags["resolver-prefix"]) != (flags["resolver-ttl"] > 0):
+        raise Failure("set both --resolver-prefix and a positive --resolver-ttl, or neither")
+    if flags["resolver-prefix"] and not flags["advertise-client-url"]:
+        raise Failure("--resolver-prefix needs an --advertise-client-url to register")
+    secure = any(flags[name] for name in ("cert-file", "key-file", "trusted-ca-file", "auto-tls"))
+    config = ServerConfig(
+        **{name.replace("-", "_"): flags[name] for name in _LIKE_A_MEMBER.split()},
+        listen_client_urls=(_address(flags, secure=secure),),
+        listen_metrics_urls=parse_urls(flags["metrics-addr"]) if flags["metrics-addr"] else (),
+        client_crl_file=flags["client-crl-file"] if flags["trusted-ca-file"] else "",
+        cipher_suites=tuple(flags["listen-cipher-suites"]),
+        max_request_bytes=max(7 << 19, flags["max-send-bytes"]),  # gRPC's limit of 4 MiB
+    )
+    check_tls(config)
+    return config
+
+
+def _dialing(flags: Flags) -> Credentials | None:
+    verifies = not flags["insecure-skip-tls-verify"]
+    if bool(flags["cert"]) != bool(flags["key"]):
+        raise Failure("set both --cert and --key, or neither")
+    if verifies and not (flags["cacert"] or flags["cert"]):
+        return None
+    rules = Rules(flags["cert"], flags["key"], flags["cacert"], wants_certificate=verifies)
+    credentials = Credentials(rules)
+    if flags["cert"]:
+        # Members take a common name for a user, so all clients would get that user's permissions.
+        subject = x509.load_pem_x509_certificate(Path(flags["cert"]).read_bytes()).subject
+        for name in subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME):
+            raise Failure(f"cert has non empty Common Name ({name.value!s}): {flags['cert']}")
+    return credentials
+
+
+async def _members(flags: Flags, ca_file: str, *, secure: bool) -> dict[URL, SrvRecord]:
+    """Return the members in the SRV records, or else those in ``--endpoints``."""
+    domain, trusting, members = flags["discovery-srv"], flags["insecure-discovery"], {}
+    if domain:
+        suffix = flags["discovery-srv-name"]
+        members = await client_services(Names(), domain, suffix, plain=trusting)
+    # Anybody may have forged the records, so each member has to prove that it is in the domain.
+    for url in [] if trusting else list(members):
+        tls = Credentials(Rules(ca_file=ca_file)).context
+        try:
+            opening = asyncio.open_connection(url.host, url.port, ssl=tls, server_hostname=domain)
+            (await asyncio.wait_for(opening, CONNECT_TIME))[1].close()
+        except OSError as error:
+            lg.warn("failed to validate discovered endpoint", endpoint=str(url), error=error)
+            del members[url]
+    urls = [parse_endpoint(text, secure=secure) for text in flags["endpoints"]]
+    if not (members or urls):
+        raise Failure("no endpoints found")
+    return members or {url: SrvRecord(url.host, url.port) for url in urls}
+
+
+def _address(flags: Flags, *, secure: bool) -> URL:
+    any_host = "0.0.0.0" if flags["listen-addr"].startswith(":") else ""
+    return parse_url(f"{'https' if secure else 'http'}://{any_host}{flags['listen-addr']}")
+
+
+def _listen(url: URL, members: dict[URL, SrvRecord]) -> Bound:
+    """Bind the address. Fail if a member has it too, which would be a loop (CVE-2020-15114)."""
+    [(own, sockets)] = bound = Listeners(reuse_port=False).bind([url])
+    hosts = {listening.getsockname()[0] for listening in sockets}
+    for member in (member for member in members if member.port == own.port):
+        for family, _, _, _, (host, *_) in socket.getaddrinfo(member.host, 0):
+            with socket.socket(family) as test, suppress(OSError):
+                test.bind((host, 0))  # succeeds for addresses of this machine
+                if hosts & {host, "0.0.0.0"} or host in ("0.0.0.0", "::"):
+                    raise Failure(f"the endpoint {member.netloc} is the same as --listen-addr")
+    return bound

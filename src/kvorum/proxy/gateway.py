@@ -1,0 +1,70 @@
+"""Forwards TCP connections to the members, without looking at their contents."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import closing, suppress
+from time import monotonic
+from typing import Final
+
+from kvorum.common.log import get_logger
+from kvorum.common.net.keepalive import keep_alive
+from kvorum.member.bootstrap.names import SrvRecord
+
+CONNECT_SECONDS: Final = 2.0
+
+lg = get_logger()
+
+
+class Gateway:
+    """Sends each connection to one of the ``members``. A member that does not accept a connection
+    is tried last for the next ``retry_delay`` seconds."""
+
+    def __init__(self, members: list[SrvRecord], retry_delay: float) -> None:
+        self._members, self._retry_delay = members, retry_delay
+        self._avoided_until = dict.fromkeys(members, 0.0)
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Forward one connection until it ends. Close it if no member accepts it."""
+        with closing(writer):
+            for member in self._order():
+                try:
+                    async with asyncio.timeout(CONNECT_SECONDS):
+                        theirs = await asyncio.open_connection(member.host, member.port)
+                except OSError as error:
+                    self._avoided_until[member] = monotonic() + self._retry_delay
+                    lg.warn("deactivated endpoint", address=member.address, error=repr(error))
+                    continue
+                self._avoided_until[member] = 0.0
+                keep_alive(theirs[1].get_extra_info("socket"))
+                # A client that has finished sending may still wait for its response, so only the
+                # member's side ends the connection.
+                with closing(theirs[1]):
+                    sending = asyncio.create_task(_copy(reader, theirs[1]))
+                    await _copy(theirs[0], writer)
+                    sending.cancel()
+                return
+
+    def _order(self) -> list[SrvRecord]:
+        """Return the members by priority, and in weighted random order within each (RFC 2782).
+        Members without a weight take turns."""
+        self._members.append(self._members.pop(0))
+        now = monotonic()
+
+        def rank(member: SrvRecord) -> tuple[bool, int, float]:
+            luck = random.random() ** (1 / member.weight) if member.weight else 0.0
+            return self._avoided_until[member] > now, member.priority, -luck
+
+        return sorted(self._members, key=rank)
+
+
+async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    # uvloop raises RuntimeError for writes to a closed connection.
+    with suppress(OSError, RuntimeError):
+        while data := await reader.read(1 << 16):
+            writer.write(data)
+            await writer.drain()
+        writer.write_eof()
+        return
+    writer.transport.abort()

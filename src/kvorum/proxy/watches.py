@@ -1,0 +1,284 @@
+"""Merges identical watches, so that the cluster serves each of them only once.
+
+A `Feed` is a watch in the cluster, and a `Watcher` one of a client. Both know the first revision
+that they still need, so a watcher can join any feed that has not passed this revision. No events
+are stored: a watcher whose client is too slow leaves its feed, and later joins or starts another.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from time import monotonic
+from typing import Any, Final
+
+from kvorum.client.errors import NO_TOKEN
+from kvorum.client.methods import TXN, WATCH
+from kvorum.common import errors
+from kvorum.common.errors import Code
+from kvorum.common.h2.client.calls import StreamCall
+from kvorum.common.h2.client.connection import Metadata
+from kvorum.common.h2.core.status import RpcError
+from kvorum.common.h2.server import Call
+from kvorum.common.pb import etcdserverpb as pb
+from kvorum.common.telemetry import GRPC_CODES
+from kvorum.member.mvcc.watch.stream import DUPLICATE_ID, EMPTY_RANGE
+from kvorum.member.mvcc.watch.wire import watch_id_field
+from kvorum.proxy import namespace
+from kvorum.proxy.upstream import NEEDS_LEADER, NO_LEADER, PAUSE, Batches, Upstream
+
+BACKLOG: Final = 1 << 20
+"""Unsent bytes at which a call's watchers leave their feeds. Each watcher adds a KiB to it."""
+MAX_FEEDS: Final = 50_000  # half of the calls that one connection can have
+LEADERLESS_SECONDS: Final = 3.0  # until calls that require a leader end, as on a member
+PROGRESS_SECONDS: Final = 0.5  # members ignore progress requests while a watch catches up
+_PROGRESS: Final = pb.WatchRequest(progress_request=pb.WatchProgressRequest()).SerializeToString()
+
+
+class Watches:
+    """All feeds, by their subject: the encoded request without the options that may differ."""
+
+    def __init__(self, upstream: Upstream, prefix: bytes) -> None:
+        self.upstream, self.prefix = upstream, prefix
+        self.feeds: dict[bytes, list[Feed]] = {}
+        self.feed_count = self.joined = self.merged_events = 0
+        self.checks = Batches(pause=0)
+
+    def join(self, watcher: Watcher) -> None:
+        """Add a watcher to the newest feed that has not passed its start, or to a new feed."""
+        usable = [one for one in self.feeds.get(watcher.subject, ()) if one.next <= watcher.start]
+        feed = max(usable, key=lambda one: one.next, default=None)
+        watcher.feed = feed = feed or Feed(self, watcher.subject, watcher.start)
+        feed.watchers[watcher] = None
+        self.joined += 1
+
+    def leave(self, watcher: Watcher) -> None:
+        """Remove a watcher from its feed, if it has one. A feed ends with its last watcher."""
+        feed, watcher.feed = watcher.feed, None
+        if feed is not None:
+            watcher.start = max(watcher.start, feed.next)
+            del feed.watchers[watcher]
+            self.joined -= 1
+            if not feed.watchers:
+                feed.close()
+
+
+@dataclass(eq=False, slots=True)
+class Watcher:
+    """A client's watch. It needs the events from ``start``, or from where its feed is."""
+
+    owner: WatchCall
+    id: int
+    subject: bytes
+    start: int
+    wants_progress: bool
+    feed: Feed | None = None
+
+
+class Feed:
+    """A watch in the cluster. It has delivered all events before the revision ``next``, and
+    continues from there on another member after a failure."""
+
+    def __init__(self, hub: Watches, subject: bytes, start: int) -> None:
+        self.next = start
+        self.watchers: dict[Watcher, None] = {}
+        self._hub, self._subject = hub, subject
+        self._stream: StreamCall | None = None
+        self._progressed = asyncio.Event()
+        self._task = asyncio.create_task(self._run())
+        hub.feeds.setdefault(subject, []).append(self)
+        hub.feed_count += 1
+
+    def close(self) -> None:
+        self._task.cancel()
+        self._hub.feed_count -= 1
+        self._hub.feeds[self._subject].remove(self)
+        if not self._hub.feeds[self._subject]:
+            del self._hub.feeds[self._subject]
+
+    async def catch_up(self) -> None:
+        """Ask the member for its progress, and wait until ``next`` has advanced to it."""
+        self._progressed.clear()
+        if self._stream is not None:
+            self._stream.rpc.send(_PROGRESS)
+        await self._progressed.wait()
+
+    async def _run(self) -> None:
+        working = monotonic()
+        while self.watchers:
+            create = pb.WatchCreateRequest.FromString(self._subject)
+            create.start_revision, create.progress_notify = self.next, True
+            request = pb.WatchRequest(create_request=create).SerializeToString()
+            # Each watcher's permission was checked. The newest one has the freshest token.
+            metadata = (*next(reversed(self.watchers)).owner.metadata, NEEDS_LEADER)
+            try:
+                opening = self._hub.upstream.open(WATCH.path, request, metadata, ends=False)
+                self._stream, raw = await opening
+                with suppress(RpcError):
+                    async with self._stream as stream:
+                        while raw and self._take(pb.WatchResponse.FromString(raw)):
+                            raw = await stream.recv() or b""
+                working = monotonic()
+            except RpcError as error:
+                if error.code != Code.UNAVAILABLE:
+                    self._end_calls(error.code, error.message)
+                elif monotonic() - working > LEADERLESS_SECONDS:
+                    self._end_calls(Code.UNAVAILABLE, NO_LEADER, only=NEEDS_LEADER)
+            await asyncio.sleep(PAUSE)
+
+    def _end_calls(self, code: int, text: str, only: tuple[str, str] | None = None) -> None:
+        for owner in {watcher.owner for watcher in self.watchers}:
+            if only is None or only in owner.metadata:
+                owner.call.abandon(code, text)
+
+    def _take(self, response: pb.WatchResponse) -> bool:
+        """Pass on a response of the member. Return whether more are needed."""
+        if response.compact_revision:
+            for watcher in list(self.watchers):
+                self._hub.leave(watcher)
+                if watcher.start < response.compact_revision:
+                    watcher.owner.end(watcher.id, response.compact_revision)
+                else:
+                    watcher.owner.waiting[watcher] = None
+                    asyncio.get_running_loop().call_soon(watcher.owner.resume)
+        elif response.canceled:
+            # Usually, the token has expired. The clients continue with their own new ones.
+            self._end_calls(Code.UNAVAILABLE, f"the watch was ended: {response.cancel_reason}")
+        elif not response.created:
+            self._deliver(response)
+        return bool(self.watchers)
+
+    def _deliver(self, response: pb.WatchResponse) -> None:
+        hub, before, events = self._hub, self.next, response.events
+        if hub.prefix:
+            namespace.leave(hub.prefix, response)
+        last = events[-1].kv.mod_revision if events else response.header.revision
+        asked_for, response.watch_id = response.watch_id == -1, 0
+        encoded = response.SerializeToString()
+        hub.merged_events += len(events) * (len(self.watchers) - 1)
+        for watcher in list(self.watchers):
+            owner = watcher.owner
+            if owner.call.backlog > BACKLOG + (len(owner.watchers) << 10):
+                hub.leave(watcher)
+                owner.waiting[watcher] = None
+            elif events and watcher.start <= last:
+                owner.send_events(watcher, response, encoded)
+            elif not (events or asked_for) and watcher.wants_progress and watcher.start <= last + 1:
+                owner.call.send(encoded + watch_id_field(watcher.id))
+        self.next = max(before, last + 1)
+        if not events:
+            self._progressed.set()
+        # A feed that has caught up with another one is no longer needed.
+        feeds = hub.feeds.get(self._subject, ())
+        if any(before < feed.next <= self.next for feed in feeds if feed is not self):
+            watchers = list(self.watchers)
+            for watcher in watchers:
+                hub.leave(watcher)
+            for watcher in watchers:
+                hub.join(watcher)
+
+
+class WatchCall:
+    """The watchers of one call. ``waiting`` contains those that have no feed."""
+
+    def __init__(self, hub: Watches, call: Call, metadata: Metadata) -> None:
+        self.call, self.metadata = call, metadata
+        self.watchers: dict[int, Watcher] = {}
+        self.waiting: dict[Watcher, None] = {}
+        self._hub = hub
+        self._header = pb.ResponseHeader()
+        self._ids, self._last_event = count(), 1
+
+    def close(self) -> None:
+        self.waiting.clear()
+        while self.watchers:
+            self._hub.leave(self.watchers.popitem()[1])
+
+    def resume(self) -> None:
+        while self.waiting:
+            self._hub.join(self.waiting.popitem()[0])
+
+    def receive(self, message: bytes) -> Callable[[], Awaitable[None]]:
+        """Start what a request needs from the cluster, and return the function that finishes it."""
+        request = pb.WatchRequest.FromString(message)
+        if not request.HasField("create_request"):
+            return partial(self._control, request)
+        create = request.create_request
+        create.key = create.key or b"\0"
+        if self._hub.prefix:
+            namespace.enter(self._hub.prefix, create)
+        # A member checks the permissions for both branches of a transaction, but never executes
+        # this one. So it costs nothing, and also returns the current revision.
+        read = pb.RangeRequest(key=create.key, range_end=create.range_end, serializable=True)
+        check = pb.TxnRequest(failure=[pb.RequestOp(request_range=read)]).SerializeToString()
+        ask = partial(self._hub.upstream.ask, TXN.path, check, self.metadata)
+        return partial(self._create, create, self._hub.checks.join((check, self.metadata), ask))
+
+    async def _create(self, create: Any, check: Callable[[], Awaitable[bytes]]) -> None:
+        try:
+            self._header = pb.TxnResponse.FromString(await check()).header
+            reason = self._refusal(create)
+        except RpcError as error:
+            if error.code == Code.UNAVAILABLE:
+                raise
+            reason = error.message
+            if reason in NO_TOKEN:  # etcd's client logs in again only after this form
+                reason = f"rpc error: code = {GRPC_CODES[error.code]} desc = {reason}"
+        if reason:
+            self._reply(-1, created=True, canceled=True, cancel_reason=reason)
+            return
+        id = create.watch_id or next(id for id in self._ids if id not in self.watchers)
+        start = create.start_revision or self._header.revision + 1
+        subject = pb.WatchCreateRequest(key=create.key, range_end=create.range_end)
+        subject.prev_kv, subject.filters[:] = create.prev_kv, create.filters
+        watcher = Watcher(self, id, subject.SerializeToString(), start, create.progress_notify)
+        self.watchers[id] = watcher
+        self._hub.join(watcher)
+        self._reply(id, created=True)
+
+    def _refusal(self, create: pb.WatchCreateRequest) -> str:
+        if create.start_revision < 0:
+            return errors.Compacted.message
+        if create.range_end not in (b"", b"\0") and create.key >= create.range_end:
+            return EMPTY_RANGE
+        if create.watch_id and create.watch_id in self.watchers:
+            return DUPLICATE_ID
+        return errors.RequestTooManyRequests.message if self._hub.feed_count >= MAX_FEEDS else ""
+
+    async def _control(self, request: pb.WatchRequest) -> None:
+        if request.HasField("cancel_request"):
+            self.end(request.cancel_request.watch_id)
+        elif request.HasField("progress_request"):
+            feeds = {watcher.feed for watcher in self.watchers.values() if watcher.feed}
+            with suppress(TimeoutError):
+                async with asyncio.timeout(PROGRESS_SECONDS):
+                    await asyncio.gather(*(feed.catch_up() for feed in feeds))
+                ends = [w.feed.next - 1 if w.feed else 0 for w in self.watchers.values()]
+                # Clients resume after this revision, so it must not be before an event they have.
+                if ends and min(ends) >= self._last_event:
+                    self._header.revision = min(ends)
+                    self._reply(-1)
+
+    def end(self, id: int, compact_revision: int = 0) -> None:
+        """Remove a watcher, and tell its client. As on a member, an unknown ID is ignored."""
+        if watcher := self.watchers.pop(id, None):
+            self._hub.leave(watcher)
+            self.waiting.pop(watcher, None)
+            self._reply(id, canceled=True, compact_revision=compact_revision)
+
+    def send_events(self, watcher: Watcher, response: pb.WatchResponse, encoded: bytes) -> None:
+        """Send the events of a feed's response that the watcher needs."""
+        events = response.events
+        self._last_event = max(self._last_event, events[-1].kv.mod_revision)
+        if watcher.start > events[0].kv.mod_revision:
+            wanted = [event for event in events if event.kv.mod_revision >= watcher.start]
+            encoded = pb.WatchResponse(header=response.header, events=wanted).SerializeToString()
+        self.call.send(encoded + watch_id_field(watcher.id))
+
+    def _reply(self, id: int, **fields: Any) -> None:
+        response = pb.WatchResponse(header=self._header, watch_id=id, **fields)
+        self.call.send(response.SerializeToString())
