@@ -53,6 +53,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--promise-seconds", type=float, default=3, help="length of a promise's test, client"
     )
     group.addoption("--chaos-seed", type=int, help="seed of the chaos tests")
+    group.addoption(
+        "--upgrade-wheels", nargs=2, metavar="DIR", help="wheels of an earlier and a new release"
+    )
 
 
 def pytest_collection_finish() -> None:
