@@ -1,5 +1,6 @@
 PYTHON ?= python3
-VENV := .venv
+# With INSTALLED=path, the tests use an environment that already has Kvorum's wheels, as in `make release`.
+VENV := $(or $(INSTALLED),.venv)
 BIN := $(VENV)/bin
 
 # Keep the bytecode of the tests, with their rewritten assertions: creating it takes a third of pytest's
@@ -16,6 +17,9 @@ PIP = $(BIN)/python -m pip install --quiet --disable-pip-version-check --constra
 UV = $(VENV)/bin/uv pip install --quiet --python $(BIN)/python --constraint requirements.lock
 install = { $(UV) $(1) || $(PIP) $(1); }
 
+ifdef INSTALLED
+$(VENV)/.runs $(VENV)/.ready $(VENV)/.compiled: ;
+else
 # Install only what a member needs, without the tests and the compiler. Then create bytecode, like a normal
 # installation, even if PYTHONDONTWRITEBYTECODE is set.
 PROJECT := pyproject.toml setup.py server/pyproject.toml requirements.lock
@@ -40,6 +44,7 @@ $(VENV)/.compiled: $(VENV)/.ready server/setup.py $(shell find src/kvorum -name 
 	@$(BIN)/python server/setup.py --quiet build_ext --inplace
 	@$(BIN)/python -m compileall -q -j0 src/kvorum
 	@touch $@
+endif
 
 setup: $(VENV)/.compiled
 
@@ -120,6 +125,19 @@ $(addprefix test-compiled-,$(HOT)): test-compiled-%: setup
 
 test-compiled-rest: setup
 	$(PYTEST) -m "not plain" $(HOT_TOO)
+
+# Test the installed wheels with their compiled modules. Together with `make interop`, this runs all tests.
+test-installed:
+	$(SIDE_BY_SIDE) $(addprefix test-installed-,rest $(PARTS) plain)
+
+$(addprefix test-installed-,$(PARTS)): test-installed-%:
+	$(PYTEST) -m "not plain and not interop" $(addprefix tests/,$(ROOMS_$*))
+
+test-installed-rest:
+	$(PYTEST) -m "not plain and not interop" $(addprefix --ignore=tests/,$(call rooms,$(PARTS)) $(OTHERS))
+
+test-installed-plain:
+	KVORUM_PLAIN=1 $(PYTEST) -m plain
 
 # All tools run, even if one of them fails. mypyc only translates the hot modules to C, without compiling them,
 # so its errors appear after half a minute. To skip it, use WITHOUT=mypyc.
@@ -251,9 +269,19 @@ settings: $(VENV)/.ready
 blocking: $(VENV)/.ready
 	$(BIN)/python tools/blocking.py
 
+# Build a release in dist/ and test it, without publishing anything. To run single steps, use STEPS="build check".
+release:
+	$(PYTHON) tools/release.py $(STEPS)
+
+# Upgrade a cluster from the previous release and back. To start from another commit, use UPGRADE_FROM=commit.
+upgrade:
+	$(PYTHON) tools/release.py build upgrade
+
 lock: setup
 	$(BIN)/python -m pip freeze --exclude-editable > requirements.lock
 
-.PHONY: setup run test test-second test-portable test-compiled etcd37 check fix interop crash chaos soak sim fuzz bench docs recording pb settings \
-	blocking lock $(addprefix interop-,$(OTHER_PARTS)) $(addprefix test-,$(PARTS) rest) \
+.PHONY: setup run test test-second test-portable test-compiled etcd37 check fix interop crash chaos soak sim fuzz bench \
+	docs recording pb settings blocking lock release upgrade \
+	test-installed $(addprefix test-installed-,$(PARTS) rest plain) \
+	$(addprefix interop-,$(OTHER_PARTS)) $(addprefix test-,$(PARTS) rest) \
 	$(addprefix test-compiled-,$(HOT) rest)

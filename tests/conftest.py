@@ -7,6 +7,7 @@ folder goes to the end of the import path: a helper can never hide an installed 
 from __future__ import annotations
 
 import gc
+import os
 import signal
 import sys
 from collections.abc import Iterator
@@ -69,6 +70,18 @@ def pytest_configure() -> None:
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     gc.disable()  # while tests are collected
+
+
+def pytest_sessionstart() -> None:
+    """Refuse to test anything else if `make release` asked for the installed, compiled wheels."""
+    if not os.environ.get("INSTALLED"):
+        return
+    from kvorum import compiled
+
+    if not Path(compiled.__file__).is_relative_to(sys.prefix):
+        raise pytest.UsageError(f"INSTALLED is set, but the tests imported {compiled.__file__}")
+    if not (compiled.in_use() or os.environ.get("KVORUM_PLAIN")):
+        raise pytest.UsageError("INSTALLED is set, but that wheel is not compiled: step `compile`")
 
 
 OTHERS = frozenset({"reference", "new_etcd", "new_reference", "browser", "network"})

@@ -18,7 +18,7 @@ import kvorum
 from kvorum import compiled
 
 PACKAGE = Path(kvorum.__file__).parent
-BUILT = (PACKAGE / compiled.STAMP).exists() and not compiled.is_stale()
+BUILT = any(PACKAGE.rglob("*.so")) and not compiled.is_stale()
 
 SUBCLASS = re.compile(r"^ *class \w+\(", re.MULTILINE)
 
@@ -41,6 +41,9 @@ def checkout(tmp_path: Path) -> Path:
     for built in PACKAGE.parent.glob("kvorum__mypyc.*.so"):
         shutil.copy2(built, tmp_path)
     shutil.copytree(PACKAGE, tmp_path / "kvorum")  # copies modification times too
+    stamp = tmp_path / "kvorum" / compiled.STAMP
+    if not stamp.exists():  # an installed wheel has none
+        stamp.write_text(compiled.stamp(stamp.parent))
     return tmp_path
 
 

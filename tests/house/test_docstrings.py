@@ -7,9 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-import kvorum
-
-SOURCE: Final = Path(kvorum.__file__).parent
+SOURCE: Final = Path(__file__).parents[2] / "src" / "kvorum"
 DOTTED: Final = re.compile(r"`((?:[a-z]\w*\.)+\w+)`")
 WORD: Final = re.compile(r"`([a-z]\w*)`")
 

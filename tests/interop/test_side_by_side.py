@@ -13,6 +13,8 @@ from support.cached import environment
 from support.member import Member, MemberFactory
 from support.need import need
 
+import kvorum
+
 ROOT = Path(__file__).parents[2]
 LOCKED = (ROOT / "requirements.lock").read_text().splitlines()
 PROTOBUF = {  # one of each major version, with an aetcd whose generated modules it takes
@@ -48,7 +50,11 @@ def test_the_client_beside_others(member: Member, tmp_path: Path, protobuf: str)
     programs, why = environment(requirements)
     need(programs is not None, why)
     assert programs is not None
-    settings = {**os.environ, "PYTHONPATH": str(ROOT / "src")}
+    # Only Kvorum, because its neighbors in site-packages would hide the packages under test.
+    package = Path(kvorum.__file__).parent
+    for path in (package, *package.parent.glob("kvorum__mypyc.*.so")):
+        (tmp_path / path.name).symlink_to(path)
+    settings = {**os.environ, "PYTHONPATH": str(tmp_path)}
     for modules in (MODULES, MODULES[::-1]):
         program = f"import runpy, {', '.join(modules)}; runpy.run_path({PROGRAM!r})"
         done = subprocess.run(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import shutil
 import subprocess
 import sys
 import threading
@@ -25,12 +26,9 @@ from support.wait import wait_for
 from kvorum import Client, Compacted, Denied, Error
 
 WRITERS: Final = 4
-SNAPSHOT_COUNT: Final = 300
-FLAGS: Final = (
-    f"--snapshot-count={SNAPSHOT_COUNT}",
-    "--snapshot-catchup-entries=100",
-    "--bcrypt-cost=4",
-)
+CATCH_UP: Final = 2000
+"""A member that misses more entries than this needs a snapshot."""
+FLAGS: Final = ("--snapshot-count=300", f"--snapshot-catchup-entries={CATCH_UP}", "--bcrypt-cost=4")
 PASSWORD: Final = "secret"
 
 
@@ -76,9 +74,11 @@ def installed(wheels: Path, folder: Path) -> Release:
     [client] = wheels.glob("kvorum-*.whl")
     release = Release(client.name.split("-")[1], folder / "packages", folder / "venv")
     # Before 1.0 there was one distribution, so there may be no wheel for the server.
-    server = sorted(wheels.glob("kvorum_server-*.whl"))
+    server = wheels.glob("kvorum_server-*-any.whl")
     download = (sys.executable, "-m", "pip", "download", f"--dest={release.packages}")
     run(*download, f"{client}[backup]", *server)
+    for compiled in wheels.glob("kvorum_server-*linux*.whl"):
+        shutil.copy(compiled, release.packages)
     run(sys.executable, "-m", "venv", "--without-pip", release.environment)
     release.install(release)
     return release
@@ -188,15 +188,15 @@ def roll(cluster: list[Member], load: Load, source: Release, target: Release) ->
     The first is a follower that stays down until the other release must send it a snapshot. The
     second is stopped while it leads. Each of them leads once it is back.
     """
-    first, second, _ = cluster
+    first, second, third = cluster
     with connect(*cluster) as db:
-        lead(db, second)
+        lead(db, third)  # the others may have sent a snapshot, and then keep their log for a while
         for member in cluster:
             if member is second:
                 lead(db, second)
             member.stop()
             member.clear_log()
-            load.wait(3 * SNAPSHOT_COUNT if member is first else 10)
+            load.wait(CATCH_UP + 1000 if member is first else 10)
             member.binary = target.server
             member.start()
             load.wait(100)
