@@ -203,14 +203,6 @@ def test_wrong_failpoints(
     assert "failpoints: " in capfd.readouterr().err
 
 
-@pytest.mark.parametrize("subcommand", ["gateway", "grpc-proxy"])
-def test_subcommands_are_refused(
-    in_process: None, capsys: pytest.CaptureFixture[str], subcommand: str
-) -> None:
-    assert server.main([subcommand, "start"]) == 1
-    assert f"subcommand {subcommand} is not supported" in capsys.readouterr().err
-
-
 def test_refuses_to_run_without_assertions(tmp_path: Path) -> None:
     done = run(Path(sys.executable), "-O", "-m", "kvorum.commands.cli.server", cwd=tmp_path)
     assert done.returncode == 1

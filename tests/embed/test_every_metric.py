@@ -44,7 +44,7 @@ from kvorum.common.pb import etcdserverpb as pb
 from kvorum.embed import Member, ServerConfig
 from kvorum.member.peer.http_client import HttpClient
 
-NO_PROXY: Final = "there is no gRPC proxy here"
+NO_PROXY: Final = "only `kvorum grpc-proxy` counts this"
 BBOLT: Final = "a phase of bbolt's commits, LMDB has none such"
 V2: Final = "nothing uses etcd's v2 store any more, in etcd neither"
 NEVER: Final = {

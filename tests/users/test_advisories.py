@@ -35,7 +35,8 @@ from kvorum.member.peer.http_client import HttpClient
 
 TESTS: Final = Path(__file__).parents[1]
 HERE: Final = "users/test_advisories.py"
-_NO_GATEWAY: Final = "cli/test_server.py::test_subcommands_are_refused"
+_NO_LOOP: Final = "proxy/test_gateway.py::test_its_own_address_is_refused"
+_VERIFIED: Final = "proxy/test_gateway.py::test_srv_records_are_verified_with_tls"
 _HAZARDS: Final = "users/test_hazards.py::test_"
 _ACCEPTOR: Final = "tls/test_acceptor.py::test_"
 _LIKE_ETCD: Final = "users/test_like_etcd.py::test_everybody_gets_the_same_answers"
@@ -61,7 +62,8 @@ HELD: Final[dict[str, tuple[str, ...]]] = {
         "bootstrap/test_directories.py::test_others_may_look_at_the_data",
         "bootstrap/test_directories.py::test_directories_are_private",
     ),
-    "CVE-2020-15114, CVE-2020-15136: the TCP gateway, which there is none of": (_NO_GATEWAY,),
+    "CVE-2020-15114: the TCP gateway forwards to itself": (_NO_LOOP,),
+    "CVE-2020-15136: the TCP gateway trusts SRV records": (_VERIFIED,),
     "CVE-2020-15115: short passwords, which are accepted as in etcd; ARCHITECTURE.md says so": (
         f"{HERE}::test_that_there_is_no_shortest_password_is_said",
     ),
@@ -110,7 +112,7 @@ HELD: Final[dict[str, tuple[str, ...]]] = {
         "embed/test_membership_rpcs.py::test_a_learner_comes_and_goes",
     ),
     # The audit of 2020, by number
-    "1, 2, 4, 5: the TCP gateway": (_NO_GATEWAY,),
+    "1, 2, 4, 5: the TCP gateway": (_NO_LOOP, _VERIFIED),
     "3: a directory that was there before": (
         "bootstrap/test_directories.py::test_others_may_look_at_the_data",
     ),

@@ -501,8 +501,8 @@ class GrpcMetrics:
 
 
 def _declare_idle(r: Registry) -> None:
-    """Declare the metrics for two parts of etcd that Kvorum does not have: the v2 store and the
-    gRPC proxy.
+    """Declare the metrics for the v2 store, which Kvorum does not have, and for the gRPC proxy,
+    which is a separate program.
 
     etcd's server also includes them, with the value 0.
     """

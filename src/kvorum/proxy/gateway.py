@@ -6,18 +6,16 @@ import asyncio
 import random
 from contextlib import closing, suppress
 from time import monotonic
-from typing import Final
 
+from kvorum.client.settings import CONNECT_TIME
 from kvorum.common.log import get_logger
 from kvorum.common.net.keepalive import keep_alive
 from kvorum.member.bootstrap.names import SrvRecord
 
-CONNECT_SECONDS: Final = 2.0
-
 lg = get_logger()
 
 
-class Gateway:
+class TcpGateway:
     """Sends each connection to one of the ``members``. A member that does not accept a connection
     is tried last for the next ``retry_delay`` seconds."""
 
@@ -30,7 +28,7 @@ class Gateway:
         with closing(writer):
             for member in self._order():
                 try:
-                    async with asyncio.timeout(CONNECT_SECONDS):
+                    async with asyncio.timeout(CONNECT_TIME):
                         theirs = await asyncio.open_connection(member.host, member.port)
                 except OSError as error:
                     self._avoided_until[member] = monotonic() + self._retry_delay

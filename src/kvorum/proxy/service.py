@@ -26,11 +26,12 @@ from kvorum.member.api.methods import METHODS, MethodKind, Rpc
 from kvorum.member.server.tasks import Work
 from kvorum.proxy import namespace
 from kvorum.proxy.cache import Cache
-from kvorum.proxy.upstream import NEEDS_LEADER, Batches, Upstream
+from kvorum.proxy.upstream import NEEDS_LEADER, SharedCalls, Upstream
 from kvorum.proxy.watches import BACKLOG, WatchCall, Watches
 
 RENEWAL_PAUSE: Final = 0.25  # seconds between two renewals of a lease
-MAX_QUEUED: Final = 1024  # unanswered requests at which the proxy stops reading a stream
+MAX_QUEUED: Final = 1024  # a stream is paused at this many open requests, or one of this many bytes
+MAX_TOKEN: Final = 8192  # bytes; oversized headers would end the shared connection to the member
 _WITH_KEYS: Final = (".KV", ".Lease", ".Lock", ".Election")
 _SERVICES: Final = (*_WITH_KEYS, ".Watch", ".Cluster", ".Maintenance", ".Auth")
 _CHANGE_NO_KEYS: Final = ("Range", "LeaseGrant", "LeaseTimeToLive", "Authenticate", "Status")
@@ -63,11 +64,11 @@ class Proxy:
             for path, rpc in METHODS.items()
             if rpc.service.endswith(_SERVICES)
         }
-        self._renewals = Batches(RENEWAL_PAUSE)
+        self._renewals = SharedCalls(RENEWAL_PAUSE)
         self._revision = 0  # the highest one in a response
 
     def _handle(self, rpc: Rpc, call: Call, message: bytes = b"") -> None:
-        metadata: Metadata = (("token", call.token),) if call.token is not None else ()
+        metadata: Metadata = (("token", call.token[:MAX_TOKEN]),) if call.token is not None else ()
         metadata += (NEEDS_LEADER,) if NEEDS_LEADER in call.metadata else ()
         if rpc.path == WATCH.path:
             watches = WatchCall(self.watches, call, metadata)
@@ -93,7 +94,7 @@ class Proxy:
             async with stream:
                 while raw:
                     call.send(self._restore(rpc, raw))
-                    await _drained(call, None)
+                    await _drained(call)
                     raw = await stream.recv() or b""
 
     async def ask(self, path: str, request: Any, metadata: Metadata = ()) -> bytes:
@@ -211,13 +212,13 @@ def _converse(call: Call, receive: Callable[[bytes], Reply], on_writable: Hook) 
             queue.put_nowait(receive(message))
         except DecodeError as error:
             call.abandon(Code.INTERNAL, f"grpc: failed to unmarshal the received message: {error}")
-        if queue.qsize() >= MAX_QUEUED:
+        if queue.qsize() >= MAX_QUEUED or len(message) > MAX_QUEUED:
             call.pause_reading()
 
     async def respond() -> None:
         while finish := await queue.get():
             await finish()
-            await _drained(call, on_writable)
+            await _drained(call)
             if queue.empty():
                 call.resume_reading()
 
@@ -226,10 +227,10 @@ def _converse(call: Call, receive: Callable[[bytes], Reply], on_writable: Hook) 
     return respond()
 
 
-async def _drained(call: Call, then: Hook) -> None:
-    """If the client is behind, wait until it has read its responses, and then call ``then``."""
+async def _drained(call: Call) -> None:
+    """If the client is behind, wait until it has read its responses."""
     if call.backlog > BACKLOG:
-        writable = asyncio.Event()
+        writable, then = asyncio.Event(), call.on_writable
         call.on_writable = writable.set
         await writable.wait()
         call.on_writable = then

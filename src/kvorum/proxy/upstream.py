@@ -10,7 +10,7 @@ from time import monotonic
 from typing import Any, Final
 
 from kvorum.client.errors import is_undone
-from kvorum.client.methods import MEMBER_LIST
+from kvorum.client.methods import MEMBER_LIST, WATCH
 from kvorum.common.errors import Code
 from kvorum.common.h2.client.calls import StreamCall
 from kvorum.common.h2.client.channel import Channel
@@ -27,6 +27,8 @@ PAUSE: Final = 0.1  # seconds between two rounds through all members
 _READS: Final = ("/Range", "/RangeStream", "/Watch", "/LeaseKeepAlive", "/LeaseTimeToLive")
 """Methods that can be sent again even if the first attempt may have succeeded."""
 
+Ask = Callable[[], Coroutine[Any, Any, bytes]]
+
 
 class Upstream:
     """Sends all calls to one member, and moves on to the next when that one fails. So a client's
@@ -41,36 +43,39 @@ class Upstream:
     def _use(self, urls: set[URL]) -> None:
         # In random order, so that several proxies do not all choose the same member.
         self.urls = sorted(urls, key=lambda url: (url not in self.urls[:1], random.random()))
-        self._channels = {url: self._channels.get(url) or self._connect(url) for url in urls}
+        self._channels |= {url: self._connect(url) for url in urls - self._channels.keys()}
 
-    async def sync(self, seconds: float) -> None:
-        """Keep using the addresses that the voting members advertise, but never give up TLS."""
+    async def sync(self, seconds: float, is_own: Callable[[URL], bool]) -> None:
+        """Keep using the addresses that the voting members advertise, except the proxy's own.
+        Never give up TLS. Calls to a previous address have one interval to finish."""
         request = pb.MemberListRequest(linearizable=True).SerializeToString()
         while True:
             await asyncio.sleep(seconds)
+            for url in self._channels.keys() - set(self.urls):
+                await self._channels.pop(url).close()
             try:
                 found = pb.MemberListResponse.FromString(await self.ask(MEMBER_LIST.path, request))
                 voters = [member for member in found.members if not member.isLearner]
                 urls = {parse_url(url) for member in voters for url in member.clientURLs}
                 urls = {url for url in urls if url.is_tls or not self.urls[0].is_tls}
+                urls = {url for url in urls if not await asyncio.to_thread(is_own, url)}
                 if urls and urls != set(self.urls):
                     self._use(urls)
                     get_logger().info("synced endpoints", endpoints=sorted(map(str, urls)))
             except (RpcError, ValueError) as error:
                 get_logger().warn("failed to sync endpoints", error=error)
 
-    async def ask(self, path: str, message: bytes, metadata: Metadata = ()) -> bytes:
+    async def ask(
+        self, path: str, message: bytes, metadata: Metadata = (), *, reads: bool = False
+    ) -> bytes:
         """Return the response to a request. Raises RpcError."""
-        stream, first = await self.open(path, message, metadata)
-        async with stream:
-            await stream.recv()  # the status
-        return first
+        return (await self.open(path, message, metadata, reads=reads))[1]
 
     async def open(
-        self, path: str, message: bytes, metadata: Metadata, *, ends: bool = True
+        self, path: str, message: bytes, metadata: Metadata, *, reads: bool = False
     ) -> tuple[StreamCall, bytes]:
-        """Start a call, and return it with its first response. Unless ``ends`` is false, the
-        request is its only one. A write is never sent twice. Raises RpcError."""
+        """Start a call, and return it with its first response. A write is never sent twice;
+        ``reads`` says that a transaction is not a write. Raises RpcError."""
         if len(message) > self._max_send > 0:
             text = f"trying to send message larger than max ({len(message)} vs. {self._max_send})"
             raise RpcError(Code.RESOURCE_EXHAUSTED, text)
@@ -81,12 +86,12 @@ class Upstream:
             errors = []
             for url, channel in [(url, self._channels[url]) for url in self.urls]:
                 try:
-                    return await _start(channel, path, message, sent, ends=ends)
+                    return await _start(channel, path, message, sent)
                 except RpcError as error:
-                    if error.code == Code.UNAVAILABLE and self.urls[0] == url:
+                    is_down = error.code == Code.UNAVAILABLE
+                    if (is_down or is_undone(error)) and self.urls[0] == url:
                         self.urls.append(self.urls.pop(0))
-                    can_repeat = error.code == Code.UNAVAILABLE and path.endswith(_READS)
-                    if not (can_repeat or is_undone(error)):
+                    if not (is_undone(error) or (is_down and (reads or path.endswith(_READS)))):
                         raise
                     errors.append(error)
             # If the members respond, their refusal is the answer, and the client may try again.
@@ -99,18 +104,15 @@ class Upstream:
 
 
 async def _start(
-    channel: Channel, path: str, message: bytes, metadata: Metadata, *, ends: bool
+    channel: Channel, path: str, message: bytes, metadata: Metadata
 ) -> tuple[StreamCall, bytes]:
     stream = await channel.stream(path, metadata)
     try:
-        (stream.rpc.send_only if ends else stream.rpc.send)(message)
+        (stream.rpc.send if path == WATCH.path else stream.rpc.send_only)(message)
         return stream, await stream.recv() or b""
     except BaseException:
         stream.cancel()
         raise
-
-
-Ask = Callable[[], Coroutine[Any, Any, bytes]]
 
 
 def shared(work: Coroutine[Any, Any, bytes]) -> asyncio.Task[bytes]:
@@ -120,7 +122,7 @@ def shared(work: Coroutine[Any, Any, bytes]) -> asyncio.Task[bytes]:
     return task
 
 
-class Batches:
+class SharedCalls:
     """Lets identical requests share one call. That call always starts after they have arrived, so
     its response is as fresh as their own would be. ``pause`` is the seconds between two calls."""
 

@@ -1,8 +1,8 @@
 """Merges identical watches, so that the cluster serves each of them only once.
 
-A `Feed` is a watch in the cluster, and a `Watcher` one of a client. Both know the first revision
-that they still need, so a watcher can join any feed that has not passed this revision. No events
-are stored: a watcher whose client is too slow leaves its feed, and later joins or starts another.
+A feed is a watch in the cluster, and a watcher (`Subscriber`) is a client's. Both know the first
+revision that they still need, so a watcher can join any feed that has not passed it. No events are
+stored: a watcher whose client is too slow leaves its feed, and later joins or starts another.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from itertools import count
 from time import monotonic
 from typing import Any, Final
 
-from kvorum.client.errors import NO_TOKEN
+from kvorum.client.errors import NO_TOKEN, is_passing
 from kvorum.client.methods import TXN, WATCH
 from kvorum.common import errors
 from kvorum.common.errors import Code
@@ -29,14 +29,16 @@ from kvorum.common.telemetry import GRPC_CODES
 from kvorum.member.mvcc.watch.stream import DUPLICATE_ID, EMPTY_RANGE
 from kvorum.member.mvcc.watch.wire import watch_id_field
 from kvorum.proxy import namespace
-from kvorum.proxy.upstream import NEEDS_LEADER, NO_LEADER, PAUSE, Batches, Upstream
+from kvorum.proxy.upstream import NEEDS_LEADER, NO_LEADER, PAUSE, SharedCalls, Upstream
 
 BACKLOG: Final = 1 << 20
 """Unsent bytes at which a call's watchers leave their feeds. Each watcher adds a KiB to it."""
 MAX_FEEDS: Final = 50_000  # half of the calls that one connection can have
+RESETS: Final = 500  # per second; members close a connection that resets 1,000 calls per second
 LEADERLESS_SECONDS: Final = 3.0  # until calls that require a leader end, as on a member
 PROGRESS_SECONDS: Final = 0.5  # members ignore progress requests while a watch catches up
 _PROGRESS: Final = pb.WatchRequest(progress_request=pb.WatchProgressRequest()).SerializeToString()
+_CANCEL: Final = pb.WatchRequest(cancel_request=pb.WatchCancelRequest()).SerializeToString()
 
 
 class Watches:
@@ -44,19 +46,31 @@ class Watches:
 
     def __init__(self, upstream: Upstream, prefix: bytes) -> None:
         self.upstream, self.prefix = upstream, prefix
-        self.feeds: dict[bytes, list[Feed]] = {}
+        self.feeds: dict[bytes, list[WatchFeed]] = {}
         self.feed_count = self.joined = self.merged_events = 0
-        self.checks = Batches(pause=0)
+        self.checks = SharedCalls(pause=0)
+        self._last_reset = 0.0
 
-    def join(self, watcher: Watcher) -> None:
-        """Add a watcher to the newest feed that has not passed its start, or to a new feed."""
-        usable = [one for one in self.feeds.get(watcher.subject, ()) if one.next <= watcher.start]
-        feed = max(usable, key=lambda one: one.next, default=None)
-        watcher.feed = feed = feed or Feed(self, watcher.subject, watcher.start)
-        feed.watchers[watcher] = None
-        self.joined += 1
+    def join(self, *watchers: Subscriber) -> None:
+        """Move each watcher to the newest feed that has not passed its start, or to a new feed."""
+        for watcher in watchers:
+            self.leave(watcher)
+        for watcher in sorted(watchers, key=lambda watcher: watcher.start):
+            usable = [f for f in self.feeds.get(watcher.subject, ()) if f.next <= watcher.start]
+            feed = max(usable, key=lambda one: one.next, default=None)
+            watcher.feed = feed = feed or WatchFeed(self, watcher.subject, watcher.start)
+            feed.watchers[watcher] = None
+            self.joined += 1
 
-    def leave(self, watcher: Watcher) -> None:
+    def cancel(self, stream: StreamCall) -> None:
+        """End the watch of a feed now, and its call when `RESETS` allows, within a minute."""
+        if not stream.rpc.done:
+            stream.rpc.send(_CANCEL)
+            now = monotonic()
+            self._last_reset = min(max(self._last_reset, now) + 1 / RESETS, now + 60)
+            asyncio.get_running_loop().call_later(self._last_reset - now, stream.cancel)
+
+    def leave(self, watcher: Subscriber) -> None:
         """Remove a watcher from its feed, if it has one. A feed ends with its last watcher."""
         feed, watcher.feed = watcher.feed, None
         if feed is not None:
@@ -68,7 +82,7 @@ class Watches:
 
 
 @dataclass(eq=False, slots=True)
-class Watcher:
+class Subscriber:
     """A client's watch. It needs the events from ``start``, or from where its feed is."""
 
     owner: WatchCall
@@ -76,36 +90,37 @@ class Watcher:
     subject: bytes
     start: int
     wants_progress: bool
-    feed: Feed | None = None
+    feed: WatchFeed | None = None
 
 
-class Feed:
+class WatchFeed:
     """A watch in the cluster. It has delivered all events before the revision ``next``, and
     continues from there on another member after a failure."""
 
     def __init__(self, hub: Watches, subject: bytes, start: int) -> None:
         self.next = start
-        self.watchers: dict[Watcher, None] = {}
+        self.watchers: dict[Subscriber, None] = {}
         self._hub, self._subject = hub, subject
         self._stream: StreamCall | None = None
-        self._progressed = asyncio.Event()
+        self._changed = asyncio.Event()
         self._task = asyncio.create_task(self._run())
         hub.feeds.setdefault(subject, []).append(self)
         hub.feed_count += 1
 
     def close(self) -> None:
         self._task.cancel()
+        self._changed.set()
         self._hub.feed_count -= 1
         self._hub.feeds[self._subject].remove(self)
         if not self._hub.feeds[self._subject]:
             del self._hub.feeds[self._subject]
 
-    async def catch_up(self) -> None:
-        """Ask the member for its progress, and wait until ``next`` has advanced to it."""
-        self._progressed.clear()
+    def poll(self) -> Awaitable[bool]:
+        """Ask the member for its progress. The result waits for any response, or the feed's end."""
+        self._changed.clear()
         if self._stream is not None:
             self._stream.rpc.send(_PROGRESS)
-        await self._progressed.wait()
+        return self._changed.wait()
 
     async def _run(self) -> None:
         working = monotonic()
@@ -116,15 +131,15 @@ class Feed:
             # Each watcher's permission was checked. The newest one has the freshest token.
             metadata = (*next(reversed(self.watchers)).owner.metadata, NEEDS_LEADER)
             try:
-                opening = self._hub.upstream.open(WATCH.path, request, metadata, ends=False)
-                self._stream, raw = await opening
-                with suppress(RpcError):
-                    async with self._stream as stream:
-                        while raw and self._take(pb.WatchResponse.FromString(raw)):
-                            raw = await stream.recv() or b""
-                working = monotonic()
+                self._stream, raw = await self._hub.upstream.open(WATCH.path, request, metadata)
+                try:
+                    while raw and self._take(pb.WatchResponse.FromString(raw)):
+                        raw = await self._stream.recv() or b""
+                finally:
+                    self._hub.cancel(self._stream)
+                    working = monotonic()
             except RpcError as error:
-                if error.code != Code.UNAVAILABLE:
+                if not is_passing(error):
                     self._end_calls(error.code, error.message)
                 elif monotonic() - working > LEADERLESS_SECONDS:
                     self._end_calls(Code.UNAVAILABLE, NO_LEADER, only=NEEDS_LEADER)
@@ -137,14 +152,12 @@ class Feed:
 
     def _take(self, response: pb.WatchResponse) -> bool:
         """Pass on a response of the member. Return whether more are needed."""
+        self._changed.set()
         if response.compact_revision:
             for watcher in list(self.watchers):
-                self._hub.leave(watcher)
-                if watcher.start < response.compact_revision:
+                if max(watcher.start, self.next) < response.compact_revision:
                     watcher.owner.end(watcher.id, response.compact_revision)
-                else:
-                    watcher.owner.waiting[watcher] = None
-                    asyncio.get_running_loop().call_soon(watcher.owner.resume)
+            self._hub.join(*self.watchers)
         elif response.canceled:
             # Usually, the token has expired. The clients continue with their own new ones.
             self._end_calls(Code.UNAVAILABLE, f"the watch was ended: {response.cancel_reason}")
@@ -160,6 +173,8 @@ class Feed:
         asked_for, response.watch_id = response.watch_id == -1, 0
         encoded = response.SerializeToString()
         hub.merged_events += len(events) * (len(self.watchers) - 1)
+        # A member that lags behind the previous one must not move clients back.
+        is_notice = not (events or asked_for) and before <= last + 1
         for watcher in list(self.watchers):
             owner = watcher.owner
             if owner.call.backlog > BACKLOG + (len(owner.watchers) << 10):
@@ -167,19 +182,13 @@ class Feed:
                 owner.waiting[watcher] = None
             elif events and watcher.start <= last:
                 owner.send_events(watcher, response, encoded)
-            elif not (events or asked_for) and watcher.wants_progress and watcher.start <= last + 1:
+            elif is_notice and watcher.wants_progress and watcher.start <= last + 1:
                 owner.call.send(encoded + watch_id_field(watcher.id))
         self.next = max(before, last + 1)
-        if not events:
-            self._progressed.set()
         # A feed that has caught up with another one is no longer needed.
-        feeds = hub.feeds.get(self._subject, ())
-        if any(before < feed.next <= self.next for feed in feeds if feed is not self):
-            watchers = list(self.watchers)
-            for watcher in watchers:
-                hub.leave(watcher)
-            for watcher in watchers:
-                hub.join(watcher)
+        others = (feed for feed in hub.feeds.get(self._subject, ()) if feed is not self)
+        if any(before < feed.next <= self.next for feed in others):
+            hub.join(*self.watchers)
 
 
 class WatchCall:
@@ -187,20 +196,19 @@ class WatchCall:
 
     def __init__(self, hub: Watches, call: Call, metadata: Metadata) -> None:
         self.call, self.metadata = call, metadata
-        self.watchers: dict[int, Watcher] = {}
-        self.waiting: dict[Watcher, None] = {}
+        self.watchers: dict[int, Subscriber] = {}
+        self.waiting: dict[Subscriber, None] = {}
         self._hub = hub
         self._header = pb.ResponseHeader()
         self._ids, self._last_event = count(), 1
 
     def close(self) -> None:
-        self.waiting.clear()
-        while self.watchers:
-            self._hub.leave(self.watchers.popitem()[1])
+        for watcher in self.watchers.values():
+            self._hub.leave(watcher)
 
     def resume(self) -> None:
-        while self.waiting:
-            self._hub.join(self.waiting.popitem()[0])
+        self._hub.join(*self.waiting)
+        self.waiting.clear()
 
     def receive(self, message: bytes) -> Callable[[], Awaitable[None]]:
         """Start what a request needs from the cluster, and return the function that finishes it."""
@@ -209,14 +217,16 @@ class WatchCall:
             return partial(self._control, request)
         create = request.create_request
         create.key = create.key or b"\0"
-        if self._hub.prefix:
-            namespace.enter(self._hub.prefix, create)
-        # A member checks the permissions for both branches of a transaction, but never executes
-        # this one. So it costs nothing, and also returns the current revision.
+        namespace.enter(self._hub.prefix, create)
         read = pb.RangeRequest(key=create.key, range_end=create.range_end, serializable=True)
-        check = pb.TxnRequest(failure=[pb.RequestOp(request_range=read)]).SerializeToString()
-        ask = partial(self._hub.upstream.ask, TXN.path, check, self.metadata)
-        return partial(self._create, create, self._hub.checks.join((check, self.metadata), ask))
+        return partial(self._create, create, self._check(pb.RequestOp(request_range=read)))
+
+    def _check(self, *reads: pb.RequestOp) -> Callable[[], Awaitable[bytes]]:
+        """Ask for the current revision, and whether the reads are allowed. Members check both
+        branches of a transaction, but never execute this one."""
+        check = pb.TxnRequest(failure=reads).SerializeToString()
+        ask = partial(self._hub.upstream.ask, TXN.path, check, self.metadata, reads=True)
+        return self._hub.checks.join((check, self.metadata), ask)
 
     async def _create(self, create: Any, check: Callable[[], Awaitable[bytes]]) -> None:
         try:
@@ -235,7 +245,7 @@ class WatchCall:
         start = create.start_revision or self._header.revision + 1
         subject = pb.WatchCreateRequest(key=create.key, range_end=create.range_end)
         subject.prev_kv, subject.filters[:] = create.prev_kv, create.filters
-        watcher = Watcher(self, id, subject.SerializeToString(), start, create.progress_notify)
+        watcher = Subscriber(self, id, subject.SerializeToString(), start, create.progress_notify)
         self.watchers[id] = watcher
         self._hub.join(watcher)
         self._reply(id, created=True)
@@ -253,15 +263,25 @@ class WatchCall:
         if request.HasField("cancel_request"):
             self.end(request.cancel_request.watch_id)
         elif request.HasField("progress_request"):
-            feeds = {watcher.feed for watcher in self.watchers.values() if watcher.feed}
             with suppress(TimeoutError):
-                async with asyncio.timeout(PROGRESS_SECONDS):
-                    await asyncio.gather(*(feed.catch_up() for feed in feeds))
-                ends = [w.feed.next - 1 if w.feed else 0 for w in self.watchers.values()]
-                # Clients resume after this revision, so it must not be before an event they have.
-                if ends and min(ends) >= self._last_event:
-                    self._header.revision = min(ends)
-                    self._reply(-1)
+                await asyncio.wait_for(self._report_progress(), PROGRESS_SECONDS)
+
+    async def _report_progress(self) -> None:
+        """Respond once all watchers have all events up to the current revision. Like a member,
+        do not respond if one of them is waiting for its client, or starts in the future."""
+        watchers = self.watchers.values()
+        with suppress(RpcError):  # the token has expired, so only the feeds can tell
+            self._header = pb.TxnResponse.FromString(await self._check()()).header
+        while watchers and not self.waiting:
+            # Clients resume after this revision, so it must not be before an event they have.
+            self._header.revision = now = max(self._header.revision, self._last_event)
+            if any(watcher.start > now + 1 for watcher in watchers):
+                return
+            behind = {w.feed for w in watchers if w.feed and max(w.start, w.feed.next) <= now}
+            if not behind:
+                self._reply(-1)
+                return
+            await asyncio.gather(*(feed.poll() for feed in behind))
 
     def end(self, id: int, compact_revision: int = 0) -> None:
         """Remove a watcher, and tell its client. As on a member, an unknown ID is ignored."""
@@ -270,7 +290,7 @@ class WatchCall:
             self.waiting.pop(watcher, None)
             self._reply(id, canceled=True, compact_revision=compact_revision)
 
-    def send_events(self, watcher: Watcher, response: pb.WatchResponse, encoded: bytes) -> None:
+    def send_events(self, watcher: Subscriber, response: pb.WatchResponse, encoded: bytes) -> None:
         """Send the events of a feed's response that the watcher needs."""
         events = response.events
         self._last_event = max(self._last_event, events[-1].kv.mod_revision)

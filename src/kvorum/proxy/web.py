@@ -58,12 +58,7 @@ def _registry(proxy: Proxy) -> Registry:
     registry, cache, hub = Registry(), proxy.cache, proxy.watches
     follow_methods(GrpcMetrics(registry, extensive=False), proxy.methods)
     for kind, name, text, source in (
-        (
-            "gauge",
-            "watchers_coalescing",
-            "Merged watches.",
-            lambda: hub.joined - hub.feed_count,
-        ),
+        ("gauge", "watchers_coalescing", "Merged watches.", lambda: hub.joined - hub.feed_count),
         ("counter", "events_coalescing", "Events of merged watches.", lambda: hub.merged_events),
         ("gauge", "cache_keys", "Ranges in the cache.", lambda: len(cache.entries)),
         ("gauge", "cache_hits", "Reads from the cache.", lambda: cache.hits),

@@ -36,7 +36,7 @@ from kvorum.member.api.sizes import client_limits
 from kvorum.member.bootstrap.names import Names, SrvRecord, client_services
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.errors import StartError
-from kvorum.proxy.gateway import Gateway
+from kvorum.proxy.gateway import TcpGateway
 from kvorum.proxy.service import Options, Proxy
 from kvorum.proxy.upstream import Upstream
 from kvorum.proxy.web import http_handler
@@ -53,12 +53,7 @@ _GATEWAY: Final = (
     Flag("trusted-ca-file", STRING, "CA that verifies the members listed in SRV records"),
 )
 _PROXY: Final = (
-    Flag(
-        "advertise-client-url",
-        STRING,
-        "address in member lists",
-        "127.0.0.1:23790",
-    ),
+    Flag("advertise-client-url", STRING, "address in member lists", "127.0.0.1:23790"),
     Flag("resolver-prefix", STRING, "prefix of the keys in which all proxies register"),
     Flag("resolver-ttl", INT, "seconds until the registration of a stopped proxy expires"),
     Flag("namespace", STRING, "prefix to add to all keys"),
@@ -139,8 +134,10 @@ async def _serve(message: str, *chores: Awaitable[None], **fields: Any) -> None:
 
 async def gateway(flags: Flags) -> None:
     members = await _members(flags, flags["trusted-ca-file"], secure=False)
+    if any(url.is_unix for url in members):
+        raise Failure("the gateway forwards only to TCP addresses, not to unix sockets")
     [(url, sockets)] = _listen(_address(flags, secure=False), members)
-    forward = Gateway(list(members.values()), flags["retry-delay"]).serve
+    forward = TcpGateway(list(members.values()), flags["retry-delay"]).serve
     for listening in sockets:
         await asyncio.start_server(forward, sock=listening, backlog=1024)
     endpoints = [member.address for member in members.values()]
@@ -152,6 +149,7 @@ async def grpc_proxy(flags: Flags) -> None:
     members = await _members(flags, flags["cacert"], secure=dialing is not None)
     limits = Limits(
         max_receive_message=flags["max-recv-bytes"] if flags["max-recv-bytes"] > 0 else 2**31 - 1,
+        handshake_timeout=CONNECT_TIME,  # the kernel accepts connections for a member that hangs
         keepalive_interval=flags["dial-keepalive-time"],
         keepalive_timeout=flags["dial-keepalive-timeout"],
         permit_without_stream=flags["permit-without-stream"],
@@ -170,7 +168,7 @@ async def grpc_proxy(flags: Flags) -> None:
     if flags["resolver-prefix"]:
         chores.append(proxy.register(flags["resolver-ttl"]))
     if flags["endpoints-auto-sync-interval"] > 0:
-        chores.append(upstream.sync(flags["endpoints-auto-sync-interval"]))
+        chores.append(upstream.sync(flags["endpoints-auto-sync-interval"], partial(_is_own, bound)))
     await _serve("started gRPC proxy", *chores, address=bound[0][0].netloc)
 
 
@@ -239,12 +237,20 @@ def _address(flags: Flags, *, secure: bool) -> URL:
 
 def _listen(url: URL, members: dict[URL, SrvRecord]) -> Bound:
     """Bind the address. Fail if a member has it too, which would be a loop (CVE-2020-15114)."""
-    [(own, sockets)] = bound = Listeners(reuse_port=False).bind([url])
+    bound = Listeners(reuse_port=False).bind([url])
+    for member in filter(partial(_is_own, bound), members):
+        raise Failure(f"the endpoint {member.netloc} is the same as --listen-addr")
+    return bound
+
+
+def _is_own(bound: Bound, url: URL) -> bool:
+    [(own, sockets)], anywhere = bound, {"0.0.0.0", "::"}
     hosts = {listening.getsockname()[0] for listening in sockets}
-    for member in (member for member in members if member.port == own.port):
-        for family, _, _, _, (host, *_) in socket.getaddrinfo(member.host, 0):
+    with suppress(OSError):  # the name of a member that is down may not resolve
+        found = socket.getaddrinfo(url.host, 0) if url.port == own.port else []
+        for family, *_, (host, *_) in found:
             with socket.socket(family) as test, suppress(OSError):
                 test.bind((host, 0))  # succeeds for addresses of this machine
-                if hosts & {host, "0.0.0.0"} or host in ("0.0.0.0", "::"):
-                    raise Failure(f"the endpoint {member.netloc} is the same as --listen-addr")
-    return bound
+                if host in hosts or (hosts | {host}) & anywhere:
+                    return True
+    return False

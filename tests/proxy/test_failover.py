@@ -1,0 +1,139 @@
+"""A member fails under load: no acknowledged write is lost or applied twice, and no event is missed
+or repeated. `--interop-long` runs all cases, with more load."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from itertools import count
+from time import monotonic
+
+import pytest
+from proxy.proxy_kit import WATCHERS, Caller, eventually, front, metric, proxy_for, three, watchers
+from support.loops import story, until
+from support.member import Member, MemberFactory
+
+from kvorum.common.h2.core import Limits, RpcError
+
+DEFAULT = {("grpc-proxy", "leader", "SIGKILL"), ("gateway", "follower", "SIGKILL")}
+
+
+async def arrange(cluster: list[Member], used: Member, role: str) -> None:
+    """Make the member in use the leader, or a follower."""
+    ids = {}
+    for member in cluster:
+        async with Caller(member) as caller:
+            status = await caller("Status")
+        ids[member] = status.header.member_id
+    [leader] = [member for member in cluster if ids[member] == status.leader]
+    if (leader is used) != (role == "leader"):
+        target = used if role == "leader" else next(one for one in cluster if one is not used)
+        async with Caller(leader) as caller:
+            await caller("MoveLeader", targetID=ids[target])
+
+
+class Load:
+    """Writers that never repeat a key, and the events that a watcher has seen."""
+
+    def __init__(self) -> None:
+        self.acknowledged: dict[bytes, int] = {}
+        self.seen: list[tuple[int, bytes]] = []
+        self.failed, self.longest, self._last, self._numbers = 0, 0.0, monotonic(), count()
+
+    async def write(self, caller: Caller) -> None:
+        while True:
+            key = b"k%d" % next(self._numbers)
+            try:
+                self.acknowledged[key] = await caller.put(key)
+            except RpcError:
+                self.failed += 1
+                await asyncio.sleep(0.05)
+            else:
+                self.longest = max(self.longest, monotonic() - self._last)
+                self._last = monotonic()
+
+    async def more(self, writes: int) -> None:
+        goal = len(self.acknowledged) + writes
+        await until(lambda: len(self.acknowledged) >= goal)
+
+    async def watch(self, caller: Caller, *, resumes: bool) -> None:
+        while True:
+            try:
+                start = self.seen[-1][0] + 1 if self.seen else 1
+                stream = await caller.watch(b"k", range_end=b"l", start_revision=start)
+                while True:
+                    response = await stream.next()
+                    assert response.events, response
+                    self.seen += [(one.kv.mod_revision, one.kv.key) for one in response.events]
+            except RpcError:
+                assert resumes, "the stream through the proxy has ended"
+                await asyncio.sleep(0.05)
+
+    async def check(self, survivor: Member) -> None:
+        async with Caller(survivor) as caller:
+            last = await caller.put(b"k-last")
+            found = await caller("Range", key=b"k", range_end=b"l", revision=last)
+        assert {kv.version for kv in found.kvs} == {1}, "a write was applied twice"
+        stored = {kv.key: kv.mod_revision for kv in found.kvs}
+        assert self.acknowledged.items() <= stored.items()
+        await eventually(lambda: self.seen[-1][0] >= last, "the last event")
+        expected = sorted((revision, key) for key, revision in stored.items())
+        assert [event for event in self.seen if event[0] <= last] == expected
+
+
+@pytest.mark.parametrize("failure", ["SIGKILL", "SIGSTOP"])
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize("command", ["gateway", "grpc-proxy"])
+@story
+async def test_the_member_in_use_fails(
+    members: MemberFactory, pytestconfig: pytest.Config, *, command: str, role: str, failure: str
+) -> None:
+    long = pytestconfig.getoption("interop_long")
+    if not long and (command, role, failure) not in DEFAULT:
+        pytest.skip("needs --interop-long")
+    cluster, load, writes = three(members), Load(), 1500 if long else 150
+    # The gateway knows nothing about calls, so its clients have to notice a member that hangs.
+    limits = Limits(keepalive_interval=6.0, keepalive_timeout=2.0, handshake_timeout=2.0)
+    caller = Caller(front(members, command, cluster), limits=limits)
+    async with caller, asyncio.TaskGroup() as group:
+        watching = group.create_task(load.watch(caller, resumes=command == "gateway"))
+        used = await in_use(cluster)
+        await arrange(cluster, used, role)
+        writers = [group.create_task(load.write(caller)) for _ in range(16)]
+        await load.more(writes)
+        assert used.process is not None
+        used.process.send_signal(signal.Signals[failure])
+        await load.more(writes)
+        for writer in writers:
+            writer.cancel()
+        await load.check(next(member for member in cluster if member is not used))
+        watching.cancel()
+    print(
+        f"{command}, {role}, {failure}: {len(load.acknowledged)} acknowledged, {load.failed}"
+        f" failed, {len(load.seen)} events, longest pause {load.longest:.1f} s"
+    )
+
+
+async def in_use(cluster: list[Member]) -> Member:
+    await eventually(lambda: any(metric(member, WATCHERS) for member in cluster), "a watcher")
+    [used] = [member for member in cluster if metric(member, WATCHERS)]
+    return used
+
+
+@story
+async def test_a_watch_is_created_while_the_member_fails(members: MemberFactory) -> None:
+    cluster = three(members)
+    proxy = proxy_for(members, cluster)
+    async with Caller(proxy) as caller:
+        stream = await caller.watch(b"first")
+        used = await in_use(cluster)
+        await arrange(cluster, used, "follower")
+        assert used.process is not None
+        used.process.send_signal(signal.SIGSTOP)
+        stream.send(create_request={"key": b"second"})
+        received = 'grpc_server_msg_received_total{grpc_method="Watch".*'
+        await eventually(lambda: metric(proxy, received) == 2, "the request")
+        used.kill()
+        assert (await stream.next()).watch_id == 1
+        await watchers(await in_use([one for one in cluster if one is not used]), 2)
+        assert await stream.revisions(await caller.put(b"second")) == [2]
