@@ -17,6 +17,7 @@ from setuptools.command.build_py import build_py
 CLIENT: Final = {
     ".": "__init__ compiled installed py scripts version",
     "client": "*",
+    "integrations": "*",
     "recipes": "*",
     # What the client imports. tests/house/test_distributions.py checks that nothing is missing.
     "common": "__init__ directories errors gotext keyranges types",
