@@ -278,7 +278,7 @@ upgrade:
 	$(PYTHON) tools/release.py build upgrade
 
 lock: setup
-	$(BIN)/python -m pip freeze --exclude-editable > requirements.lock
+	$(BIN)/python -m pip freeze --all --exclude pip --exclude-editable > requirements.lock
 
 .PHONY: setup run test test-second test-portable test-compiled etcd37 check fix interop crash chaos soak sim fuzz bench \
 	docs recording pb settings blocking lock release upgrade \
