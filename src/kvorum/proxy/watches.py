@@ -16,7 +16,7 @@ from itertools import count
 from time import monotonic
 from typing import Any, Final
 
-from kvorum.client.errors import NO_TOKEN, is_passing
+from kvorum.client.errors import is_passing
 from kvorum.client.methods import TXN, WATCH
 from kvorum.common import errors
 from kvorum.common.errors import Code
@@ -235,9 +235,8 @@ class WatchCall:
         except RpcError as error:
             if error.code == Code.UNAVAILABLE:
                 raise
-            reason = error.message
-            if reason in NO_TOKEN:  # etcd's client logs in again only after this form
-                reason = f"rpc error: code = {GRPC_CODES[error.code]} desc = {reason}"
+            # This is how a member puts it. etcd's client logs in again only after this form.
+            reason = f"rpc error: code = {GRPC_CODES[error.code]} desc = {error.message}"
         if reason:
             self._reply(-1, created=True, canceled=True, cancel_reason=reason)
             return
@@ -284,8 +283,9 @@ class WatchCall:
             await asyncio.gather(*(feed.poll() for feed in behind))
 
     def end(self, id: int, compact_revision: int = 0) -> None:
-        """Remove a watcher, and tell its client. As on a member, an unknown ID is ignored."""
-        if watcher := self.watchers.pop(id, None):
+        """Stop a watcher, and tell its client. As on a member, an unknown ID is ignored, and the ID
+        of a compacted watch stays in use until the client cancels it."""
+        if watcher := self.watchers.get(id) if compact_revision else self.watchers.pop(id, None):
             self._hub.leave(watcher)
             self.waiting.pop(watcher, None)
             self._reply(id, canceled=True, compact_revision=compact_revision)
