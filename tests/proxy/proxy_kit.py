@@ -51,11 +51,13 @@ def proxy_for(members: MemberFactory, behind: Sequence[Member], *flags: str) -> 
 
 
 def refusal(members: MemberFactory, command: str, *flags: str) -> str:
-    """Return the only line that a command prints when it refuses to start."""
+    """Return the error of a command that refuses to start. Only the usage may follow it."""
     made = prepare(members, command, *flags)
     made.spawn()
     assert made.wait_exit() not in (0, None)
-    [line] = [line for line in made.log_text().splitlines() if not line.startswith("{")]
+    line, *rest = [line for line in made.log_text().splitlines() if not line.startswith("{")]
+    assert line.startswith("Error: ")
+    assert rest[:1] in ([], ["Usage:"])
     return line
 
 
