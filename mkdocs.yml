@@ -36,6 +36,7 @@ nav:
       - users.md
       - kvorumctl.md
       - http.md
+      - proxies.md
       - support.md
   - Developing:
       - adding.md

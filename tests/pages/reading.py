@@ -25,6 +25,7 @@ import signal
 import subprocess
 from collections.abc import Mapping
 from contextlib import redirect_stdout, suppress
+from functools import cache
 from inspect import iscoroutine
 from io import StringIO
 from pathlib import Path
@@ -45,6 +46,8 @@ PREPARED: Final = re.compile(r"^(python3 -m venv|\. \.venv/|pip install).*\n", r
 """Commands whose work is done where the tests run: only a reader who ``installs`` needs them."""
 PASSING: Final = re.compile(r'(?<=in )\d+\.\d+s|(?<=_id":")\d+')
 """What differs from one run to the next: times, and the ids of members."""
+PROXY_PORT: Final = re.compile(r":2379\d\b")
+"""Each of these ports is replaced with a free one."""
 SECONDS: Final = 60.0
 INSTALL_SECONDS: Final = 400.0
 
@@ -144,10 +147,12 @@ class Reader:
         self._loop.close()
 
     def follow(self, page: Path) -> None:
+        free = cache(lambda _: f":{free_port()}")
         for example in examples(page):
+            text = PROXY_PORT.sub(lambda found: free(found[0]), example.text)
             place = f"{page.name}, line {example.line}"
             try:
-                self._do(example, place)
+                self._do(example._replace(text=text), place)
             except Exception as error:
                 error.add_note(f"{place}:\n{example.text}")
                 raise
