@@ -42,6 +42,7 @@ def is_full(node: Node) -> bool:
 
 
 @story
+@pytest.mark.plain
 async def test_a_follower_applies_no_more_than_it_may_keep(tmp_path: Path) -> None:
     async with cluster_of(tmp_path) as cluster:
         leader = await cluster.leader()
@@ -107,6 +108,7 @@ async def test_one_alone_has_its_clients_wait_and_refuses_them_in_the_end(
 
 
 @story
+@pytest.mark.plain
 async def test_a_database_from_the_leader_makes_room(tmp_path: Path) -> None:
     async with cluster_of(tmp_path, **SHORT) as cluster:
         leader = await cluster.leader()
