@@ -70,7 +70,7 @@ def choose() -> None:
 
 def _find_sources(path: str) -> FileFinder:
     """A path hook that finds only ``.py`` files in the directories of this package."""
-    if path != _ROOT and not path.startswith(_ROOT + os.sep):
+    if not (path + os.sep).startswith(_ROOT + os.sep) or not os.path.isdir(path):
         raise ImportError("not a folder of this package")
     return FileFinder(path, (SourceFileLoader, [".py"]))
 
