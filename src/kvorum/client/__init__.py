@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from kvorum.client.aio.handles import AsyncAnnouncement as AsyncAnnouncement
     from kvorum.client.aio.handles import AsyncMirror as AsyncMirror
     from kvorum.client.aio.held import AsyncHeld as AsyncHeld
+    from kvorum.client.aio.held import AsyncMutex as AsyncMutex
     from kvorum.client.aio.watch import AsyncWatch as AsyncWatch
     from kvorum.client.blocking.admin import Auth as Auth
     from kvorum.client.blocking.admin import Cluster as Cluster
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from kvorum.client.blocking.handles import Announcement as Announcement
     from kvorum.client.blocking.handles import Mirror as Mirror
     from kvorum.client.blocking.held import Held as Held
+    from kvorum.client.blocking.held import Mutex as Mutex
     from kvorum.client.blocking.watch import Watch as Watch
     from kvorum.client.data import Access as Access
     from kvorum.client.data import Change as Change
@@ -69,12 +71,12 @@ else:
         "aio.admin": "AsyncAuth AsyncCluster",
         "aio.client": "AsyncClient AsyncTransaction",
         "aio.handles": "AsyncAnnouncement AsyncMirror",
-        "aio.held": "AsyncHeld",
+        "aio.held": "AsyncHeld AsyncMutex",
         "aio.watch": "AsyncWatch",
         "blocking.admin": "Auth Cluster",
         "blocking.client": "Client Transaction",
         "blocking.handles": "Announcement Mirror",
-        "blocking.held": "Held",
+        "blocking.held": "Held Mutex",
         "blocking.watch": "Watch",
         "data": "Access Change Committed Data Entry Member Permission Status",
         "errors": "Busy Compacted Denied Error Full Lost OutcomeUnknown Refused Stale Unavailable"

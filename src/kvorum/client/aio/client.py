@@ -15,7 +15,7 @@ from kvorum.client.aio.admin import AsyncAuth, AsyncCluster
 from kvorum.client.aio.transport import Transport
 from kvorum.client.data import Change, Committed, Data, Entry, V
 from kvorum.client.errors import Compacted
-from kvorum.client.lease import Lease, Lock
+from kvorum.client.lease import Lease
 from kvorum.client.methods import DELETE, DELETE_AGAIN, TXN, TXN_AGAIN
 from kvorum.client.plans import keys, transactions
 from kvorum.client.plans.keys import Batches, Pages, View
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from ssl import SSLContext
 
     from kvorum.client.aio.handles import AsyncAnnouncement, AsyncMirror
-    from kvorum.client.aio.held import AsyncHeld
+    from kvorum.client.aio.held import AsyncHeld, AsyncMutex
     from kvorum.client.aio.watch import AsyncWatch
 
 P = ParamSpec("P")
@@ -520,7 +520,7 @@ class AsyncClient(Generic[V]):
         ttl: int = 10,
         timeout: float | None = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> AsyncHeld[Lock]:
+    ) -> AsyncMutex:
         """Hold a lock while the ``async with`` block runs. Clients get it in the order in which
         they asked for it.
 
@@ -550,18 +550,18 @@ class AsyncClient(Generic[V]):
         ttl: int = 10,
         timeout: float | None = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> AsyncHeld[Lock]:
+    ) -> AsyncMutex:
         """Lead an election while the ``async with`` block runs, after waiting for the current
         leader to finish. Other clients can read `value` with `leaders`.
 
         The other arguments, and the risk of late writes, are the same as for `lock`. `etcdctl
         elect` uses the same keys.
         """
-        from kvorum.client.aio.held import AsyncHeld, as_it_is
+        from kvorum.client.aio.held import AsyncMutex
         from kvorum.client.aio.holding import Place
 
         place = partial(Place, view=self._view, name=name, value=value, ttl=ttl, timeout=timeout)
-        return AsyncHeld(self._transport, place, as_it_is, on_lost)
+        return AsyncMutex(self._transport, place, on_lost)
 
     # --- administration -------------------------------------------------------------------------
 

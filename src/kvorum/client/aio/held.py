@@ -4,13 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from kvorum.client.aio.background import Background, Body
 from kvorum.client.aio.keeping import Kept, Thing, current_task_or_thread
 from kvorum.client.aio.transport import Transport
-from kvorum.client.arguments import function
+from kvorum.client.arguments import function, seconds
+from kvorum.client.errors import Busy
+from kvorum.client.lease import Lock
+from kvorum.client.plans.keys import contenders
+
+if TYPE_CHECKING:
+    from kvorum.client.aio.holding import Place
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -47,7 +54,10 @@ class AsyncHeld(AbstractAsyncContextManager[R]):
     async def acquire(self) -> R:
         """Acquire it, and hold it until you call `release` or close the client. If it is lost, the
         running code is not cancelled."""
-        taken = await self._take(Body(self._on_lost))
+        return await self._acquire(self._make)
+
+    async def _acquire(self, make: Callable[[Any], Thing[Any]]) -> R:
+        taken = await self._take(Body(self._on_lost), make)
         self._transport.acquired.append(self)
         return taken
 
@@ -60,11 +70,11 @@ class AsyncHeld(AbstractAsyncContextManager[R]):
     async def __aenter__(self) -> R:
         body = Body(self._on_lost)
         await body.begin()
-        return await self._take(body)
+        return await self._take(body, self._make)
 
-    async def _take(self, body: Body) -> R:
+    async def _take(self, body: Body, make: Callable[[Any], Thing[Any]]) -> R:
         background = self._transport.background
-        kept = Kept(background.transport, self._make(background.transport))
+        kept = Kept(background.transport, make(background.transport))
         held = current_task_or_thread(), kept, background, body
         try:
             taken = await background.run(lambda: kept.enter(body.lose))
@@ -103,6 +113,48 @@ class AsyncHeld(AbstractAsyncContextManager[R]):
             raise
         if kind is None:
             kept.check()
+
+
+class AsyncMutex(AsyncHeld[Lock]):
+    """A lock or an election, with the additional methods of redis-py's and kazoo's locks."""
+
+    def __init__(
+        self, transport: Transport, place: partial[Place], on_lost: Callable[[], object] | None
+    ) -> None:
+        super().__init__(transport, place, as_it_is, on_lost)
+        self._place = place
+
+    @overload
+    async def acquire(self) -> Lock: ...
+    @overload
+    async def acquire(
+        self, blocking: bool = True, blocking_timeout: float | None = None
+    ) -> Lock | Literal[False]: ...
+    async def acquire(
+        self, blocking: bool = True, blocking_timeout: float | None = None
+    ) -> Lock | Literal[False]:
+        """Acquire the lock, and hold it until you call `release` or close the client.
+
+        With ``blocking=False``, or after `blocking_timeout` seconds, return False instead of
+        raising Busy. Raises Unavailable if no server can tell whether the lock is free.
+        """
+        if blocking and blocking_timeout is None:
+            return await super().acquire()
+        timeout = seconds("blocking_timeout", blocking_timeout or 0) if blocking else 0
+        try:
+            return await self._acquire(partial(self._place, timeout=timeout))
+        except Busy:
+            return False
+
+    async def locked(self) -> bool:
+        """Whether anybody holds the lock at the moment."""
+        return bool(await self.contenders())
+
+    async def contenders(self) -> list[str]:
+        """Return the holder, and then those that wait, in order. Each is ``"host pid"`` for a lock,
+        or the candidate's value for an election."""
+        given = self._place.keywords
+        return await self._transport.run(contenders(given["view"], given["name"]))
 
 
 def as_it_is(taken: T, _: object) -> T:

@@ -130,7 +130,7 @@ class Following(Thing["Following"]):
         self._is_stale = True
         self._tell(self._on_stale)
 
-    def _tell(self, listener: Callable[..., object] | None, *news: Change) -> None:
+    def _tell(self, listener: Callable[..., object] | None, *news: object) -> None:
         if listener is not None:
             try:
                 listener(*news)

@@ -16,7 +16,7 @@ from kvorum.client.blocking.admin import Auth, Cluster
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.data import Change, Committed, Data, Entry, V
 from kvorum.client.errors import Compacted
-from kvorum.client.lease import Lease, Lock
+from kvorum.client.lease import Lease
 from kvorum.client.methods import DELETE, DELETE_AGAIN, TXN, TXN_AGAIN
 from kvorum.client.plans import keys, transactions
 from kvorum.client.plans.keys import Batches, Pages, View
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from ssl import SSLContext
 
     from kvorum.client.blocking.handles import Announcement, Mirror
-    from kvorum.client.blocking.held import Held
+    from kvorum.client.blocking.held import Held, Mutex
     from kvorum.client.blocking.watch import Watch
 
 P = ParamSpec("P")
@@ -513,7 +513,7 @@ class Client(Generic[V]):
         ttl: int = 10,
         timeout: float | None = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> Held[Lock]:
+    ) -> Mutex:
         """Hold a lock while the ``with`` block runs. Clients get it in the order in which
         they asked for it.
 
@@ -543,7 +543,7 @@ class Client(Generic[V]):
         ttl: int = 10,
         timeout: float | None = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> Held[Lock]:
+    ) -> Mutex:
         """Lead an election while the ``with`` block runs, after waiting for the current
         leader to finish. Other clients can read `value` with `leaders`.
 
@@ -551,10 +551,10 @@ class Client(Generic[V]):
         elect` uses the same keys.
         """
         from kvorum.client.aio.holding import Place
-        from kvorum.client.blocking.held import Held, as_it_is
+        from kvorum.client.blocking.held import Mutex
 
         place = partial(Place, view=self._view, name=name, value=value, ttl=ttl, timeout=timeout)
-        return Held(self._transport, place, as_it_is, on_lost)
+        return Mutex(self._transport, place, on_lost)
 
     # --- administration -------------------------------------------------------------------------
 

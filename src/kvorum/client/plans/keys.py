@@ -143,6 +143,14 @@ def get(view: View, key: Data, default: object, revision: int | None) -> Plan[En
     return missing
 
 
+def contenders(view: View, name: Data) -> Plan[list[str]]:
+    """Return the values in the queue of a lock or an election, starting with the oldest."""
+    key, end = view.space.queue(name)
+    answer = yield from view.read(pb.RangeRequest(key=key, range_end=end))
+    queue = sorted(answer.kvs, key=lambda pair: pair.create_revision)
+    return [pair.value.decode(errors="replace") for pair in queue]
+
+
 def put(
     view: View, key: Data, value: object, *, ttl: int | None, lease: Lease | int | None, retry: bool
 ) -> Plan[int]:
