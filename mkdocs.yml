@@ -15,6 +15,7 @@ nav:
       - keys.md
       - transactions.md
       - configuration.md
+      - settings.md
       - discovery.md
       - locks.md
       - leaders.md
