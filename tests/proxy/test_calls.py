@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from time import monotonic
 from typing import Any
 
@@ -101,11 +102,25 @@ async def test_users_do_not_share_cached_reads(members: MemberFactory) -> None:
         assert await a.read(b"a") == {b"a": b"secret"}
         with pytest.raises(RpcError, match="permission denied"):
             await b.read(b"a")
-        for metadata, text in (([], "user name is empty"), ([("token", "x" * 65_000)], "invalid")):
-            async with Caller(proxy, metadata=metadata) as stranger:
-                with pytest.raises(RpcError, match=text):
-                    await stranger.read(b"a")
+        async with Caller(proxy) as stranger:
+            with pytest.raises(RpcError, match="user name is empty"):
+                await stranger.read(b"a")
     assert proxy.http("/health")[0] == 200
+
+
+@story
+async def test_a_huge_token_does_not_disturb_others(member: Member, proxy: Member) -> None:
+    """Some of these fit into the proxy's limit for headers, but would exceed the member's."""
+    async with Caller(proxy) as caller:
+        stream = await caller.watch(b"undisturbed")
+        assert await stream.revisions(await caller.put(b"undisturbed"))
+        before = calls(member, "Watch")
+        for size in range(65_000, 65_400, 20):
+            async with Caller(proxy, metadata=[("token", "x" * size)]) as stranger:
+                with suppress(RpcError):
+                    await stranger("Range", key=b"a")
+        assert await stream.revisions(await caller.put(b"undisturbed"))
+        assert calls(member, "Watch") == before, "the feed had to reconnect"
 
 
 @story

@@ -236,7 +236,7 @@ async def test_a_slow_client_catches_up(members: MemberFactory) -> None:
     member = single(members)
     proxy = proxy_for(members, [member])
     async with Caller(proxy) as slow, Caller(proxy) as fast, Caller(member) as writer:
-        stalled = [await slow.watch(b"big") for _ in range(10)]
+        stalled = [await slow.watch(b"big", watch_id=1) for _ in range(10)]
         for stream in stalled:
             stream.call.rpc.pause_reading()
         reading, before, written = await fast.watch(b"big"), memory(proxy), []

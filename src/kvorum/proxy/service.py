@@ -31,7 +31,6 @@ from kvorum.proxy.watches import BACKLOG, WatchCall, Watches
 
 RENEWAL_PAUSE: Final = 0.25  # seconds between two renewals of a lease
 MAX_QUEUED: Final = 1024  # a stream is paused at this many open requests, or one of this many bytes
-MAX_TOKEN: Final = 8192  # bytes; oversized headers would end the shared connection to the member
 _WITH_KEYS: Final = (".KV", ".Lease", ".Lock", ".Election")
 _SERVICES: Final = (*_WITH_KEYS, ".Watch", ".Cluster", ".Maintenance", ".Auth")
 _CHANGE_NO_KEYS: Final = ("Range", "LeaseGrant", "LeaseTimeToLive", "Authenticate", "Status")
@@ -68,7 +67,7 @@ class Proxy:
         self._revision = 0  # the highest one in a response
 
     def _handle(self, rpc: Rpc, call: Call, message: bytes = b"") -> None:
-        metadata: Metadata = (("token", call.token[:MAX_TOKEN]),) if call.token is not None else ()
+        metadata: Metadata = (("token", call.token),) if call.token is not None else ()
         metadata += (NEEDS_LEADER,) if NEEDS_LEADER in call.metadata else ()
         if rpc.path == WATCH.path:
             watches = WatchCall(self.watches, call, metadata)
