@@ -1,6 +1,6 @@
 """Merges identical watches, so that the cluster serves each of them only once.
 
-A feed is a watch in the cluster, and a watcher (`Subscriber`) is a client's. Both know the first
+A feed is a watch in the cluster, and a watcher (`Recipient`) is a client's. Both know the first
 revision that they still need, so a watcher can join any feed that has not passed it. No events are
 stored: a watcher whose client is too slow leaves its feed, and later joins or starts another.
 """
@@ -51,7 +51,7 @@ class Watches:
         self.checks = SharedCalls(pause=0)
         self._last_reset = 0.0
 
-    def join(self, *watchers: Subscriber) -> None:
+    def join(self, *watchers: Recipient) -> None:
         """Move each watcher to the newest feed that has not passed its start, or to a new feed."""
         for watcher in watchers:
             self.leave(watcher)
@@ -70,7 +70,7 @@ class Watches:
             self._last_reset = min(max(self._last_reset, now) + 1 / RESETS, now + 60)
             asyncio.get_running_loop().call_later(self._last_reset - now, stream.cancel)
 
-    def leave(self, watcher: Subscriber) -> None:
+    def leave(self, watcher: Recipient) -> None:
         """Remove a watcher from its feed, if it has one. A feed ends with its last watcher."""
         feed, watcher.feed = watcher.feed, None
         if feed is not None:
@@ -82,7 +82,7 @@ class Watches:
 
 
 @dataclass(eq=False, slots=True)
-class Subscriber:
+class Recipient:
     """A client's watch. It needs the events from ``start``, or from where its feed is."""
 
     owner: WatchCall
@@ -99,7 +99,7 @@ class WatchFeed:
 
     def __init__(self, hub: Watches, subject: bytes, start: int) -> None:
         self.next = start
-        self.watchers: dict[Subscriber, None] = {}
+        self.watchers: dict[Recipient, None] = {}
         self._hub, self._subject = hub, subject
         self._stream: StreamCall | None = None
         self._changed = asyncio.Event()
@@ -196,8 +196,8 @@ class WatchCall:
 
     def __init__(self, hub: Watches, call: Call, metadata: Metadata) -> None:
         self.call, self.metadata = call, metadata
-        self.watchers: dict[int, Subscriber] = {}
-        self.waiting: dict[Subscriber, None] = {}
+        self.watchers: dict[int, Recipient] = {}
+        self.waiting: dict[Recipient, None] = {}
         self._hub = hub
         self._header = pb.ResponseHeader()
         self._ids, self._last_event = count(), 1
@@ -244,7 +244,7 @@ class WatchCall:
         start = create.start_revision or self._header.revision + 1
         subject = pb.WatchCreateRequest(key=create.key, range_end=create.range_end)
         subject.prev_kv, subject.filters[:] = create.prev_kv, create.filters
-        watcher = Subscriber(self, id, subject.SerializeToString(), start, create.progress_notify)
+        watcher = Recipient(self, id, subject.SerializeToString(), start, create.progress_notify)
         self.watchers[id] = watcher
         self._hub.join(watcher)
         self._reply(id, created=True)
@@ -290,7 +290,7 @@ class WatchCall:
             self.waiting.pop(watcher, None)
             self._reply(id, canceled=True, compact_revision=compact_revision)
 
-    def send_events(self, watcher: Subscriber, response: pb.WatchResponse, encoded: bytes) -> None:
+    def send_events(self, watcher: Recipient, response: pb.WatchResponse, encoded: bytes) -> None:
         """Send the events of a feed's response that the watcher needs."""
         events = response.events
         self._last_event = max(self._last_event, events[-1].kv.mod_revision)
