@@ -281,6 +281,24 @@ async def test_leaving_with_many_watches_does_not_disturb_others(
 
 
 @story
+async def test_leaving_with_many_other_calls_does_not_disturb_others(
+    member: Member, proxy: Member
+) -> None:
+    async with Caller(proxy) as staying:
+        stream = await staying.watch(b"still here")
+        before = calls(member, "Observe")
+        async with Caller(proxy) as leaving:
+            for _ in range(2600):
+                (await leaving.stream("/v3electionpb.Election/Observe", ())).rpc.send_only(b"")
+            await eventually(lambda: calls(member, "Observe") == before + 2600, "all calls")
+            before = calls(member, "Watch")
+        await watchers(member, 1)
+        written = await staying.put(b"still here")
+        assert await stream.revisions(written) == [written]
+        assert calls(member, "Watch") == before, "the remaining feed had to reconnect"
+
+
+@story
 async def test_only_calls_that_require_a_leader_end_without_one(members: MemberFactory) -> None:
     cluster = three(members)
     async with Caller(proxy_for(members, cluster[:1])) as caller:

@@ -90,11 +90,13 @@ class Proxy:
         else:
             message = self._encode(rpc, rpc.request.FromString(message))
             stream, raw = await self.upstream.open(rpc.path, message, metadata)
-            async with stream:
+            try:
                 while raw:
                     call.send(self._restore(rpc, raw))
                     await _drained(call)
                     raw = await stream.recv() or b""
+            finally:
+                self.upstream.cancel(rpc.path, stream)
 
     async def ask(self, path: str, request: Any, metadata: Metadata = ()) -> bytes:
         """Return the response to a unary request, as a client would get it. Raises RpcError."""

@@ -24,6 +24,8 @@ NEEDS_LEADER: Final = ("hasleader", "true")
 NO_LEADER: Final = "etcdserver: no leader"
 PATIENCE: Final = 10.0  # seconds that a call waits while no member can be reached
 PAUSE: Final = 0.1  # seconds between two rounds through all members
+RESETS: Final = 500  # per second; members close a connection that resets 1,000 calls per second
+_CANCEL: Final = pb.WatchRequest(cancel_request=pb.WatchCancelRequest()).SerializeToString()
 _READS: Final = ("/Range", "/RangeStream", "/Watch", "/LeaseKeepAlive", "/LeaseTimeToLive")
 """Methods that can be sent again even if the first attempt may have succeeded."""
 
@@ -37,7 +39,7 @@ class Upstream:
     def __init__(self, urls: list[URL], connect: Callable[[URL], Channel], max_send: int) -> None:
         self.urls: list[URL] = []  # starting with the member in use
         self._channels: dict[URL, Channel] = {}
-        self._connect, self._max_send = connect, max_send
+        self._connect, self._max_send, self._last_reset = connect, max_send, 0.0
         self._use(set(urls))
 
     def _use(self, urls: set[URL]) -> None:
@@ -86,7 +88,7 @@ class Upstream:
             errors = []
             for url, channel in [(url, self._channels[url]) for url in self.urls]:
                 try:
-                    return await _start(channel, path, message, sent)
+                    return await self._start(channel, path, message, sent)
                 except RpcError as error:
                     is_down = error.code == Code.UNAVAILABLE
                     if (is_down or is_undone(error)) and self.urls[0] == url:
@@ -102,17 +104,25 @@ class Upstream:
                 raise refusal or errors[0]
             await asyncio.sleep(PAUSE if refusal is None else 0)
 
+    async def _start(
+        self, channel: Channel, path: str, message: bytes, metadata: Metadata
+    ) -> tuple[StreamCall, bytes]:
+        stream = await channel.stream(path, metadata)
+        try:
+            (stream.rpc.send if path == WATCH.path else stream.rpc.send_only)(message)
+            return stream, await stream.recv() or b""
+        except BaseException:
+            self.cancel(path, stream)
+            raise
 
-async def _start(
-    channel: Channel, path: str, message: bytes, metadata: Metadata
-) -> tuple[StreamCall, bytes]:
-    stream = await channel.stream(path, metadata)
-    try:
-        (stream.rpc.send if path == WATCH.path else stream.rpc.send_only)(message)
-        return stream, await stream.recv() or b""
-    except BaseException:
-        stream.cancel()
-        raise
+    def cancel(self, path: str, stream: StreamCall) -> None:
+        """Reset a call when `RESETS` allows, within a minute. A watch ends immediately."""
+        if not stream.rpc.done:
+            if path == WATCH.path:
+                stream.rpc.send(_CANCEL)
+            now = monotonic()
+            self._last_reset = min(max(self._last_reset, now) + 1 / RESETS, now + 60)
+            asyncio.get_running_loop().call_later(self._last_reset - now, stream.cancel)
 
 
 def shared(work: Coroutine[Any, Any, bytes]) -> asyncio.Task[bytes]:

@@ -34,11 +34,9 @@ from kvorum.proxy.upstream import NEEDS_LEADER, NO_LEADER, PAUSE, SharedCalls, U
 BACKLOG: Final = 1 << 20
 """Unsent bytes at which a call's watchers leave their feeds. Each watcher adds a KiB to it."""
 MAX_FEEDS: Final = 50_000  # half of the calls that one connection can have
-RESETS: Final = 500  # per second; members close a connection that resets 1,000 calls per second
 LEADERLESS_SECONDS: Final = 3.0  # until calls that require a leader end, as on a member
 PROGRESS_SECONDS: Final = 0.5  # members ignore progress requests while a watch catches up
 _PROGRESS: Final = pb.WatchRequest(progress_request=pb.WatchProgressRequest()).SerializeToString()
-_CANCEL: Final = pb.WatchRequest(cancel_request=pb.WatchCancelRequest()).SerializeToString()
 
 
 class Watches:
@@ -49,7 +47,6 @@ class Watches:
         self.feeds: dict[bytes, list[WatchFeed]] = {}
         self.feed_count = self.joined = self.merged_events = 0
         self.checks = SharedCalls(pause=0)
-        self._last_reset = 0.0
 
     def join(self, *watchers: Recipient) -> None:
         """Move each watcher to the newest feed that has not passed its start, or to a new feed."""
@@ -61,14 +58,6 @@ class Watches:
             watcher.feed = feed = feed or WatchFeed(self, watcher.subject, watcher.start)
             feed.watchers[watcher] = None
             self.joined += 1
-
-    def cancel(self, stream: StreamCall) -> None:
-        """End the watch of a feed now, and its call when `RESETS` allows, within a minute."""
-        if not stream.rpc.done:
-            stream.rpc.send(_CANCEL)
-            now = monotonic()
-            self._last_reset = min(max(self._last_reset, now) + 1 / RESETS, now + 60)
-            asyncio.get_running_loop().call_later(self._last_reset - now, stream.cancel)
 
     def leave(self, watcher: Recipient) -> None:
         """Remove a watcher from its feed, if it has one. A feed ends with its last watcher."""
@@ -136,7 +125,7 @@ class WatchFeed:
                     while raw and self._take(pb.WatchResponse.FromString(raw)):
                         raw = await self._stream.recv() or b""
                 finally:
-                    self._hub.cancel(self._stream)
+                    self._hub.upstream.cancel(WATCH.path, self._stream)
                     working = monotonic()
             except RpcError as error:
                 if not is_passing(error):

@@ -66,7 +66,7 @@ _PROXY: Final = (
     Flag("cert-file", STRING, "certificate to present to clients"),
     Flag("key-file", STRING, "key of --cert-file"),
     Flag("trusted-ca-file", STRING, "require client certificates that this CA has signed"),
-    Flag("client-crl-file", STRING, "list of revoked client certificates"),
+    Flag("client-crl-file", STRING, "revoked client certificates; needs --trusted-ca-file"),
     Flag("auto-tls", BOOL, "generate a certificate to present to clients"),
     Flag("self-signed-cert-validity", UINT, "years for which that certificate is valid", 1),
     Flag("data-dir", STRING, "directory for that certificate", "default.proxy"),
