@@ -26,6 +26,8 @@ nav:
       - embedding.md
       - programs.md
       - join.md
+  - Integrations:
+      - python-etcd3.md
   - Testing:
       - testing.md
       - reference/testing.md

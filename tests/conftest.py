@@ -17,6 +17,8 @@ import pytest
 from hypothesis import settings
 
 sys.path.append(str(Path(__file__).parent))
+# kvorum-etcd3 is not installed for development, so that its name stays free for python-etcd3.
+sys.path.append(str(Path(__file__).parents[1] / "compat" / "src"))
 
 from support.portable import PORTABLE, hide
 

@@ -45,14 +45,16 @@ def test_the_client_has_every_module_that_it_imports() -> None:
 def test_wheels_are_built_with_the_locked_versions() -> None:
     pins = re.findall(r'"(mypy==.*)"', (ROOT / "server" / "setup.py").read_text())
     assert pins
-    for project in (ROOT, ROOT / "server"):
+    for project in (ROOT, ROOT / "server", ROOT / "compat"):
         pins += tomllib.loads((project / "pyproject.toml").read_text())["build-system"]["requires"]
     assert set(pins) <= set((ROOT / "requirements.lock").read_text().splitlines())
 
 
-def test_the_server_and_the_chart_name_this_version() -> None:
+def test_the_other_distributions_and_the_chart_name_this_version() -> None:
     server = tomllib.loads((ROOT / "server" / "pyproject.toml").read_text())
     assert f"kvorum=={VERSION}" in server["project"]["dependencies"]
+    etcd3 = tomllib.loads((ROOT / "compat" / "pyproject.toml").read_text())["project"]
+    assert (etcd3["version"], etcd3["dependencies"]) == (VERSION, [f"kvorum=={VERSION}"])
     assert f"appVersion: {VERSION}\n" in (ROOT / "deploy" / "helm" / "Chart.yaml").read_text()
 
 
@@ -79,6 +81,11 @@ def run(site: Path, *arguments: str) -> str:
     )
     assert done.returncode == 1
     return done.stdout + done.stderr
+
+
+def test_etcd3_needs_only_the_client(site: Path) -> None:
+    shutil.copytree(ROOT / "compat" / "src" / "etcd3", site / "etcd3")
+    assert run(site, "-c", "import etcd3; etcd3.client().close(); exit('done')") == "done\n"
 
 
 @pytest.mark.parametrize("command", ["kvorum", "kvorumctl", "kvorumutl"])

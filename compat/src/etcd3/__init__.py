@@ -1,0 +1,25 @@
+"""The interface of python-etcd3, implemented on Kvorum's client."""
+
+from etcd3 import etcdrpc
+from etcd3._endpoints import Endpoint
+from etcd3.client import Etcd3Client, MultiEndpointEtcd3Client, Transactions, client
+from etcd3.exceptions import Etcd3Exception
+from etcd3.leases import Lease
+from etcd3.locks import Lock
+from etcd3.members import Member
+
+__version__ = "0.12.0"
+"""The release of python-etcd3 whose interface this is. Programs check it to detect features."""
+
+__all__ = [
+    "Endpoint",
+    "Etcd3Client",
+    "Etcd3Exception",
+    "Lease",
+    "Lock",
+    "Member",
+    "MultiEndpointEtcd3Client",
+    "Transactions",
+    "client",
+    "etcdrpc",
+]

@@ -1,0 +1,81 @@
+"""Turns python-etcd3's connection arguments into the settings of Kvorum's client."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from kvorum.client.settings import Path, Settings, read_settings
+
+GrpcOptions: TypeAlias = Mapping[str, Any] | Iterable[tuple[str, Any]]
+
+_SERVER_NAME: Final = "grpc.ssl_target_name_override"
+"""The only gRPC option that has an effect: the name to expect in the servers' certificates."""
+
+
+class Certificates(NamedTuple):
+    """The files for TLS. Without a CA certificate, the system's CAs are trusted."""
+
+    ca_cert: Path | None = None
+    cert_key: Path | None = None
+    cert_cert: Path | None = None
+
+
+class Endpoint:
+    """The address of a server. ``creds`` must come from the client's ``get_secure_creds``.
+    ``time_retry`` has no effect, because a failed server is tried again after all others."""
+
+    def __init__(
+        self,
+        host: str,
+        port: int | str,
+        secure: bool = True,
+        creds: Certificates | None = None,
+        time_retry: float = 300.0,
+        opts: GrpcOptions | None = None,
+    ) -> None:
+        if not isinstance(creds, Certificates | None):
+            raise TypeError(f"creds must come from Etcd3Client.get_secure_creds(), not {creds!r}")
+        self.host = host
+        self.port = port
+        self.secure = secure
+        self.credentials = creds
+        self.opts = dict(opts or ())
+        is_bare_ipv6 = host.count(":") > 1 and not host.startswith("[")
+        self.netloc = f"[{host}]:{port}" if is_bare_ipv6 else f"{host}:{port}"
+
+    def __str__(self) -> str:
+        return f"{'https' if self.secure else 'http'}://{self.netloc}"
+
+
+def settings_for(
+    endpoints: Sequence[Endpoint], user: str | None, password: str | None, timeout: float
+) -> Settings:
+    """Return the client's settings. Raises ValueError if the arguments do not fit together, and
+    FileNotFoundError if a certificate file is missing."""
+    if not endpoints:
+        raise ValueError("at least one endpoint is required")
+    if (user is None) != (password is None):
+        raise ValueError("pass both user and password, or neither")
+    tls = {
+        (one.credentials or Certificates(), one.opts.get(_SERVER_NAME, ""))
+        for one in endpoints
+        if one.secure
+    }
+    if len(tls) > 1:
+        raise ValueError("all secure endpoints must have the same creds and server name")
+    files, server_name = tls.pop() if tls else (Certificates(), "")
+    if bool(files.cert_key) != bool(files.cert_cert):
+        raise ValueError("pass both cert_key and cert_cert, or neither")
+    paths = (files.ca_cert, files.cert_cert, files.cert_key)
+    for path in paths:
+        if path:
+            os.stat(path)
+    urls = tuple(map(str, endpoints))
+    settings = read_settings(urls, (user, password), paths, tls=None, timeout=timeout)
+    if server_name and (given := settings.credentials):
+        return settings._replace(
+            credentials=type(given)(given.rules._replace(server_name=server_name))
+        )
+    return settings

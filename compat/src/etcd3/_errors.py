@@ -1,0 +1,59 @@
+"""Translates the errors of Kvorum's client into those that programs for python-etcd3 expect."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import Final
+
+from etcd3 import exceptions
+from kvorum.client.errors import Compacted, Error, OutcomeUnknown, Unavailable
+from kvorum.common.errors import Code
+
+_BY_STATUS: Final = {
+    "DEADLINE_EXCEEDED": exceptions.ConnectionTimeoutError,
+    "FAILED_PRECONDITION": exceptions.PreconditionFailedError,
+    "INTERNAL": exceptions.InternalServerError,
+}
+
+
+@contextmanager
+def translating() -> Iterator[None]:
+    """Replace the client's exceptions in this block."""
+    try:
+        yield
+    except Error as error:
+        raise _translated(error) from error
+
+
+@contextmanager
+def translating_watch() -> Iterator[None]:
+    """Like `translating`, but for watches, which have two exceptions of their own."""
+    try:
+        yield
+    except Compacted as error:
+        raise exceptions.RevisionCompactedError(error.revision) from error
+    except Error as error:
+        if error.code == "DEADLINE_EXCEEDED":
+            raise exceptions.WatchTimedOut(str(error)) from error
+        raise _translated(error) from error
+
+
+def _translated(error: Error) -> Exception:
+    if error.code in _BY_STATUS:
+        return _BY_STATUS[error.code](str(error))
+    if isinstance(error, Unavailable | OutcomeUnknown):
+        return exceptions.ConnectionFailedError(f"etcd connection failed: {error}")
+    status = error.code if error.code in Code.__members__ else "UNKNOWN"
+    # A program that catches grpc.RpcError has imported grpc, so there is no need to import it here.
+    grpc = sys.modules.get("grpc")
+    if grpc is None:
+        return exceptions.RpcError(Code[status], error.message)
+    return _also(grpc.RpcError)(grpc.StatusCode[status], error.message)
+
+
+@cache
+def _also(base: type[Exception]) -> type[exceptions.RpcError]:
+    return type("RpcError", (exceptions.RpcError, base), {"__module__": exceptions.__name__})

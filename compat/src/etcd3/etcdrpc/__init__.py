@@ -1,0 +1,4 @@
+"""etcd's messages and constants, such as ``RangeRequest`` and ``NOSPACE``, without gRPC stubs."""
+
+from etcd3.etcdrpc import kv_pb2 as kv_pb2
+from etcd3.etcdrpc.rpc_pb2 import *  # noqa: F403

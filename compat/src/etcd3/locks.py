@@ -1,0 +1,93 @@
+"""Locks with python-etcd3's keys, so that they also exclude programs that still use it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from time import monotonic
+from typing import TYPE_CHECKING, Self
+from uuid import uuid4
+
+from etcd3.exceptions import Etcd3Exception, RevisionCompactedError, RpcError, WatchTimedOut
+from etcd3.leases import Lease
+from etcd3.transactions import Create, Delete, Get, Put, Txn, Value
+from kvorum.client.methods import TXN_AGAIN
+from kvorum.common.pb import etcdserverpb as pb
+
+if TYPE_CHECKING:
+    from etcd3.client import MultiEndpointEtcd3Client
+
+
+class Lock:
+    """A lock that expires ``ttl`` seconds after it was acquired or last refreshed.
+
+    The holder is whoever created the key ``/locks/NAME``. The lock is neither fair nor reentrant.
+    """
+
+    lock_prefix = "/locks/"
+
+    def __init__(self, name: str, ttl: int = 60, *, etcd_client: MultiEndpointEtcd3Client) -> None:
+        self.name = name
+        self.ttl = ttl
+        self.etcd_client = etcd_client
+        self.key = self.lock_prefix + name
+        self.uuid = uuid4().bytes
+        """The key's value while this object holds the lock."""
+        self.lease: Lease | None = None
+
+    def acquire(self, timeout: float | None = 10) -> bool:
+        """Wait up to ``timeout`` seconds for the lock, or indefinitely if it is None. Return
+        whether the lock was acquired."""
+        until = None if timeout is None else monotonic() + timeout
+        while revision := self._attempt():
+            left = None if until is None else until - monotonic()
+            if left is not None and left <= 0:
+                return False
+            try:
+                # Starting after the attempt's revision includes a release that came in between.
+                self.etcd_client.watch_once(self.key, left, start_revision=revision + 1)
+            except WatchTimedOut:
+                if until is not None and monotonic() >= until:
+                    return False
+            except RevisionCompactedError:
+                continue
+        return True
+
+    def _attempt(self) -> int:
+        """Try to create the key. Return 0 on success, or else a revision at which it existed."""
+        lease = self.etcd_client.lease(self.ttl)
+        claim = Txn([Create(self.key) == 0], [Put(self.key, self.uuid, lease)], [Get(self.key)])
+        try:
+            # This may be sent twice, because the new lease identifies a key that it has created.
+            answer = self.etcd_client._ask(TXN_AGAIN, claim.build_request())
+            if answer.succeeded or answer.responses[0].response_range.kvs[0].lease == lease.id:
+                self.lease = lease
+                return 0
+            return answer.header.revision
+        finally:
+            # After an error, this also deletes the key if it was created. If it fails, the lease
+            # expires.
+            if self.lease is not lease:
+                with suppress(Etcd3Exception, RpcError):
+                    lease.revoke()
+
+    def release(self) -> bool:
+        """Release the lock. Return False if this object did not hold it."""
+        return self.etcd_client.transaction([Value(self.key) == self.uuid], [Delete(self.key)])[0]
+
+    def refresh(self) -> list[pb.LeaseKeepAliveResponse]:
+        """Renew the lock's lease, like `Lease.refresh`. Raises ValueError before `acquire`."""
+        if self.lease is None:
+            raise ValueError(f"the lock {self.name!r} has not been acquired")
+        return self.lease.refresh()
+
+    def is_acquired(self) -> bool:
+        """Ask a server whether this object holds the lock."""
+        return self.etcd_client.get(self.key)[0] == self.uuid
+
+    def __enter__(self) -> Self:
+        # python-etcd3 gives up after ten seconds, and then runs the block without the lock.
+        self.acquire(timeout=None)
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.release()

@@ -1,0 +1,34 @@
+"""The members of a cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from etcd3.client import Alarm, MultiEndpointEtcd3Client
+
+
+@dataclass(eq=False)
+class Member:
+    """A member, as it was when it was listed. Its name is empty until it has started."""
+
+    id: int
+    name: str
+    peer_urls: list[str]
+    client_urls: list[str]
+    etcd_client: MultiEndpointEtcd3Client = field(repr=False)
+
+    def remove(self) -> None:
+        """Remove this member from the cluster."""
+        self.etcd_client.remove_member(self.id)
+
+    def update(self, peer_urls: Iterable[str]) -> None:
+        """Change the URLs at which the other members connect to this one."""
+        self.etcd_client.update_member(self.id, peer_urls)
+
+    @property
+    def active_alarms(self) -> Iterator[Alarm]:
+        """The alarms that the servers report for this member's ID. etcd reports all alarms."""
+        return self.etcd_client.list_alarms(member_id=self.id)

@@ -1,0 +1,125 @@
+"""Runs the unchanged test suite of python-etcd3 0.12.0 against kvorum-etcd3, with both servers."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import subprocess
+import tarfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+from xml.etree import ElementTree
+
+import pytest
+from support.binaries import Binaries
+from support.cached import alone_in, environment
+from support.member import Member, MemberFactory, start_cluster
+from support.need import allow, need
+from support.project import ROOT
+
+RELEASE: Final = "etcd3-0.12.0"
+SHA256: Final = "89a704cb389bf0a010a1fa050ce19342d23bf6371ebda1c21cfe8ff3ed488726"
+TESTS: Final = 82
+
+INTERNAL: Final = {
+    "test_new_watch_error": "_new_watch_cond",
+    "test_watch_timeout_on_establishment": "_watch_stub",
+    "test_ops_to_requests": "_ops_to_requests",
+    "test_sort_target": "_build_get_range_request",
+    "test_sort_order": "_build_get_range_request",
+    "test_watch_exception_during_watch": "watcher",
+    "test_internal_exception_on_internal_error": "kvstub",
+    "test_connection_failure_exception_on_connection_failure": "kvstub",
+    "test_connection_timeout_exception_on_connection_timeout": "kvstub",
+    "test_grpc_exception_on_unknown_code": "kvstub",
+    "test_user_pwd_auth": "etcdrpc.AuthStub",
+    "test_token_callback": "EtcdTokenCallCredentials",
+}
+"""The tests that must fail, each with the internal name of python-etcd3 that it calls or mocks."""
+
+CONFTEST: Final = """
+import functools, os, sys
+import etcd3
+from hypothesis import HealthCheck, settings
+
+# The suite expects a server on port 2379, and imports a class for gRPC that only one test uses.
+port = os.environ["ETCDCTL_ENDPOINTS"].rpartition(":")[2]
+etcd3.client = functools.partial(etcd3.client, port=port)
+vars(sys.modules["etcd3.client"]).setdefault("EtcdTokenCallCredentials", None)
+# Each example starts etcdctl. The suite is older than some of the health checks.
+settings.register_profile("few", max_examples=5, suppress_health_check=list(HealthCheck))
+settings.load_profile("few")
+"""
+
+
+@pytest.fixture(scope="module")
+def python(pytestconfig: pytest.Config) -> Path:
+    """A Python with the packages that the suite imports, but without python-etcd3."""
+    allow(bool(pytestconfig.getoption("interop_long")), "takes two minutes: use --interop-long")
+    programs, why = environment(ROOT / "interop" / "python-etcd3.txt")
+    need(programs is not None, why)
+    assert programs is not None
+    return programs / "python"
+
+
+def unpack_suite(python: Path, folder: Path) -> None:
+    """Put the release's tests, but not its code, into ``folder``."""
+    cache = python.parents[1]
+    sdist = cache / f"{RELEASE}.tar.gz"
+    with alone_in(cache):
+        if not sdist.exists():
+            options = ["--quiet", "--no-deps", "--no-binary=etcd3", "--no-build-isolation"]
+            download = [python, "-m", "pip", "download", *options, RELEASE.replace("-", "==")]
+            subprocess.run(download, cwd=cache, check=True)
+    assert hashlib.sha256(sdist.read_bytes()).hexdigest() == SHA256
+    with tarfile.open(sdist) as archive:
+        tests = [one for one in archive if one.name.startswith(f"{RELEASE}/tests/")]
+        archive.extractall(folder, tests, filter="data")
+
+
+def start_suite(
+    python: Path, folder: Path, cluster: Sequence[Member], etcdctl: Path
+) -> subprocess.Popen[bytes]:
+    (folder / "conftest.py").write_text(CONFTEST)
+    (folder / "etcdctl").symlink_to(etcdctl)
+    # The suite pauses the processes that pgrep finds. They must be those of this cluster.
+    pids = [str(member.process.pid) for member in cluster[1:] if member.process]
+    (folder / "pgrep").write_text(f"#!/bin/sh\nprintf '%s\\n' {' '.join(pids)}\n")
+    (folder / "pgrep").chmod(0o755)
+    settings = {
+        "PATH": f"{folder}:{os.defpath}",
+        "PYTHONPATH": f"{ROOT / 'compat' / 'src'}:{ROOT / 'src'}",
+        "KVORUM_PLAIN": "1",
+        "ETCDCTL_ENDPOINTS": cluster[0].endpoint,
+        "TEST_ETCD_VERSION": "v3.7",
+    }
+    command = [python, "-m", "pytest", "--timeout=60", "--tb=short", "--junitxml=results.xml"]
+    with (folder / "output.txt").open("w") as file:
+        return subprocess.Popen(command, cwd=folder, env=settings, stdout=file, stderr=file)
+
+
+def test_the_suite_of_python_etcd3(
+    python: Path, members: MemberFactory, kvorum: Path, new_etcd: Path, reference: Binaries
+) -> None:
+    """Both runs are concurrent, because most of their tests sleep."""
+    running = {}
+    try:
+        for name, server in ("kvorum", kvorum), ("etcd", new_etcd):
+            cluster = [members(server, name=f"pifpaf{number}") for number in range(3)]
+            start_cluster(cluster, "--unsafe-no-fsync")
+            unpack_suite(python, members.folder / name)
+            folder = members.folder / name / RELEASE
+            running[folder] = start_suite(python, folder, cluster, reference.etcdctl)
+        for process in running.values():
+            process.wait(timeout=400)
+    finally:
+        for process in running.values():
+            process.kill()
+            process.wait()
+    for folder in running:
+        output = (folder / "output.txt").read_text()
+        print(folder.parent.name, output.splitlines()[-1])
+        cases = list(ElementTree.parse(folder / "results.xml").iter("testcase"))
+        failed = sorted(case.attrib["name"] for case in cases if len(case))  # or skipped
+        assert (len(cases), failed) == (TESTS, sorted(INTERNAL)), output
