@@ -35,6 +35,7 @@ VERSION: Final[str] = run_path(str(ROOT / "src" / "kvorum" / "version.py"))["VER
 CLIENT: Final = DIST / f"kvorum-{VERSION}-py3-none-any.whl"
 SERVER: Final = DIST / f"kvorum_server-{VERSION}-py3-none-any.whl"
 SERVER_SDIST: Final = DIST / f"kvorum_server-{VERSION}.tar.gz"
+ETCD3: Final = DIST / f"kvorum_etcd3-{VERSION}-py3-none-any.whl"
 
 BEFORE_THE_FIRST_RELEASE: Final = "7dce4d9c"
 """The commit that the upgrade test starts from as long as no release is tagged."""
@@ -80,6 +81,9 @@ def check() -> None:
         require(bool(compiled) == (wheel != SERVER), f"{wheel.name} has {len(compiled)} .so files.")
         wrong = (client | server) ^ (sources | compiled | {"kvorum/_server.txt"})
         require(not wrong, f"Missing or unexpected in the client or {wheel.name}: {sorted(wrong)}")
+    sources = {path.relative_to("compat/src").as_posix() for path in listed("compat/src")}
+    wrong = package_files(ETCD3) ^ sources
+    require(not wrong, f"Missing or unexpected in {ETCD3.name}: {sorted(wrong)}")
     with zipfile.ZipFile(CLIENT) as wheel:
         metadata = wheel.read(f"kvorum-{VERSION}.dist-info/METADATA").decode()
     pin = f"Requires-Dist: kvorum-server=={VERSION};"
@@ -87,12 +91,13 @@ def check() -> None:
 
 
 def install() -> None:
-    """Check the size of the client, and that installing from source needs no type checker."""
+    """Check the client's size, that etcd3 needs no server, and that sdists need no type checker."""
     [site] = installed("client", "kvorum").glob("lib/*/site-packages")
     others = sorted(path.stem for path in site.glob("*.dist-info") if "kvorum" not in path.name)
     size = sum(path.stat().st_size for path in site.rglob("*") if path.is_file())
     print(f"The client takes {size / 1e6:.1f} MB, with {', '.join(others)}.")
     require(len(others) <= CLIENT_DEPENDENCIES and size <= CLIENT_BYTES, "That is too much.")
+    run(installed("etcd3", "kvorum-etcd3") / "bin" / "python", "-c", "import etcd3")
 
     place = environment("from-source")
     forbidden = place / "constraints.txt"
@@ -105,7 +110,8 @@ def install() -> None:
 
 def sbom() -> None:
     """Write a CycloneDX bill of materials for each distribution, with the locked dependencies."""
-    for name, requirement in (("kvorum", "kvorum"), ("kvorum-server", "kvorum[server]")):
+    for name in ("kvorum", "kvorum-server", "kvorum-etcd3"):
+        requirement = "kvorum[server]" if name == "kvorum-server" else name
         path = DIST / f"{name.replace('-', '_')}-{VERSION}.cdx.json"
         options = ("--output-reproducible", f"--output-file={path}")
         run(tool("cyclonedx-py"), "environment", *options, installed("sbom", requirement))
@@ -208,6 +214,7 @@ ONLY_IN_THE_WORKFLOW: Final = {
     "attest": "sign the provenance and the bills of materials (needs GitHub)",
     "publish-server": "upload kvorum-server (needs a PyPI account)",
     "publish-client": "upload kvorum (needs a PyPI account)",
+    "publish-etcd3": "upload kvorum-etcd3 (needs a PyPI account)",
     "publish-image": "push the container image (needs GitHub)",
     "announce": "create the release page (needs GitHub)",
 }
@@ -238,8 +245,8 @@ def reproducible() -> dict[str, str]:
 
 
 def build_pure(sources: Path, output: Path) -> None:
-    for project in (sources, sources / "server"):
-        if (project / "pyproject.toml").exists():  # there was no server/ before 1.0
+    for project in (sources, sources / "server", sources / "compat"):
+        if (project / "pyproject.toml").exists():  # there was only the first before 1.0
             run_build("--sdist", project, output)
     for sdist in sorted(output.glob("*.tar.gz")):
         normalize(sdist)
@@ -347,7 +354,7 @@ def installed(name: str, requirement: str, *, with_pip: bool = False) -> Path:
 
 def for_tests(name: str) -> Path:
     place = installed(name, "kvorum[server]", with_pip=True)
-    pip(place, "install", f"--requirement={LOCK}")
+    pip(place, "install", f"--requirement={LOCK}", ETCD3)
     return place
 
 

@@ -194,6 +194,7 @@ jobs:
         run: |
           echo "client=$(echo dist/kvorum-*.cdx.json)" >> "$GITHUB_OUTPUT"
           echo "server=$(echo dist/kvorum_server-*.cdx.json)" >> "$GITHUB_OUTPUT"
+          echo "etcd3=$(echo dist/kvorum_etcd3-*.cdx.json)" >> "$GITHUB_OUTPUT"
       - uses: actions/attest-sbom@v3
         with:
           subject-path: dist/kvorum-*.whl
@@ -202,6 +203,10 @@ jobs:
         with:
           subject-path: dist/kvorum_server-*.whl
           sbom-path: ${{ steps.sbom.outputs.server }}
+      - uses: actions/attest-sbom@v3
+        with:
+          subject-path: dist/kvorum_etcd3-*.whl
+          sbom-path: ${{ steps.sbom.outputs.etcd3 }}
 
   # The server comes first: once the client is on PyPI, `pip install 'kvorum[server]'` must work.
   publish-server:
@@ -213,7 +218,7 @@ jobs:
       id-token: write # PyPI trusts this workflow, so there is no password
     steps:
       - *all
-      - run: rm dist/*.cdx.json dist/kvorum-*
+      - run: rm dist/*.cdx.json dist/kvorum-* dist/kvorum_etcd3-*
       - uses: pypa/gh-action-pypi-publish@release/v1
 
   publish-client:
@@ -224,12 +229,23 @@ jobs:
     permissions: *pypi
     steps:
       - *all
-      - run: rm dist/*.cdx.json dist/kvorum_server-*
+      - run: rm dist/*.cdx.json dist/kvorum_server-* dist/kvorum_etcd3-*
+      - uses: pypa/gh-action-pypi-publish@release/v1
+
+  publish-etcd3:
+    name: Publish kvorum-etcd3
+    needs: publish-client
+    runs-on: ubuntu-24.04
+    environment: pypi-etcd3
+    permissions: *pypi
+    steps:
+      - *all
+      - run: rm dist/*.cdx.json dist/kvorum-* dist/kvorum_server-*
       - uses: pypa/gh-action-pypi-publish@release/v1
 
   publish-image:
     name: Publish the image
-    needs: publish-client
+    needs: publish-etcd3
     runs-on: ubuntu-24.04
     permissions:
       packages: write # to push the image

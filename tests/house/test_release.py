@@ -49,3 +49,4 @@ def test_nothing_is_published_before_all_tests_have_passed() -> None:
         assert testing <= before(job), job
         assert any("if" in JOBS[one] for one in {job} | before(job)), f"{job} runs without a tag"
     assert "publish-server" in before("publish-client")
+    assert "publish-client" in before("publish-etcd3")
