@@ -1,0 +1,342 @@
+"""A scheduler for Celery beat with failover: ``celery beat -S kvorum``. See docs/celery.md."""
+
+from __future__ import annotations
+
+import json
+import logging
+import socket
+import sys
+import time
+from collections.abc import Iterator, MutableMapping
+from contextlib import ExitStack, suppress
+from copy import copy
+from datetime import UTC, datetime, timedelta
+from functools import cached_property
+from queue import Empty, SimpleQueue
+from threading import Event, Thread
+from typing import Any, Final
+from uuid import NAMESPACE_URL, uuid4, uuid5
+from zoneinfo import ZoneInfo
+
+from celery import Task, beat, schedules
+from celery.exceptions import Ignore, Reject
+
+from kvorum.client import Client, Delete, Get, Key, Lock, Mirror, Put
+from kvorum.client.errors import Error, Lost, OutcomeUnknown, Unavailable
+
+log = logging.getLogger(__name__)
+
+_DAY: Final = 86_400
+_NEVER: Final = 2**62
+_CRON: Final = ("minute", "hour", "day_of_week", "day_of_month", "month_of_year")
+_KINDS: Final = ("entries", "disabled", "runs")
+
+
+def _connect(app: Any) -> Client:
+    return Client(*filter(None, [app.conf.get("kvorum_url")])).namespace("celery/")
+
+
+def _now() -> int:
+    """All times are whole milliseconds since 1970, so that every machine computes the same."""
+    return time.time_ns() // 1_000_000
+
+
+def _encode(schedule: Any) -> Any:
+    if isinstance(schedule, schedules.crontab):
+        return {field: sorted(getattr(schedule, field)) for field in _CRON}
+    return schedule.seconds if isinstance(schedule, schedules.schedule) else None
+
+
+def _decode(text: str | bytes) -> dict[str, Any]:
+    entry = dict(json.loads(text))
+    if isinstance(entry["schedule"], dict):
+        entry["schedule"] = schedules.crontab(**entry["schedule"])
+    entry["last_run_at"] = datetime.fromtimestamp(entry.pop("since", time.time()), UTC)
+    return entry
+
+
+class Entries(MutableMapping[str, dict[str, Any]]):
+    """The entries in the store, in the format of ``beat_schedule``. Changes apply immediately."""
+
+    def __init__(self, app: Any) -> None:
+        self._app, self._db = app, _connect(app)
+
+    def __setitem__(self, name: str, value: dict[str, Any]) -> None:
+        entry = beat.ScheduleEntry(name, app=self._app, **value)
+        _Plan(entry).after(_now())
+        schedule = _encode(entry.schedule)
+        if not schedule or entry.schedule.nowfun or getattr(entry.schedule, "relative", 0):
+            raise ValueError(f"only plain intervals and crontabs can be stored: {entry.schedule}")
+        stored = {field: getattr(entry, field) for field in ("task", "args", "kwargs", "options")}
+        stored |= {"schedule": schedule, "since": entry.last_run_at.timestamp()}
+        self._db.put(f"beat/entries/{name}", json.dumps(stored), retry=True)
+
+    def __getitem__(self, name: str) -> dict[str, Any]:
+        if (found := self._db.get(f"beat/entries/{name}")) is None:
+            raise KeyError(name)
+        return {key: value for key, value in _decode(found.value).items() if key != "last_run_at"}
+
+    def __delitem__(self, name: str) -> None:
+        if not self._db.get(f"beat/entries/{name}"):
+            raise KeyError(name)
+        self._db.commit(*(Delete(f"beat/{kind}/{name}") for kind in _KINDS), retry=True)
+
+    def __iter__(self) -> Iterator[str]:
+        return (entry.key for entry in self._db.namespace("beat/entries/").range())
+
+    def __len__(self) -> int:
+        return self._db.count(prefix="beat/entries/")
+
+    def disable(self, name: str) -> None:
+        """Stop sending an entry, which may also be one from ``beat_schedule``."""
+        self._db.put(f"beat/disabled/{name}", "", retry=True)
+
+    def enable(self, name: str) -> None:
+        """Send an entry again, from now on."""
+        self._db.delete(f"beat/disabled/{name}", retry=True)
+
+    def close(self) -> None:
+        self._db.close()
+
+
+class _Plan:
+    """When an entry is due. This depends only on the entry and on its last recorded run."""
+
+    last = wake = 0
+    guards: list[Any]
+
+    def __init__(self, entry: Any) -> None:
+        self.entry, self.options = entry, dict(entry.options)
+        self.at_least_once = self.options.pop("at_least_once", False)
+        self.catch_up = int(1000 * self.options.pop("catch_up", _DAY if self.at_least_once else 0))
+        if not entry.task or not isinstance(entry.schedule, schedules.BaseSchedule):
+            raise ValueError(f"entry {entry.name!r} needs a task and a schedule")
+        zone = entry.schedule.now().tzinfo
+        name = self.options.pop("timezone", getattr(zone, "zone", None))  # pytz has a `zone`
+        self.zone = ZoneInfo(name) if name else zone
+        self.rule, self.deadline = _encode(entry.schedule), _NEVER
+        if isinstance(self.rule, dict):
+            self.rule["timezone"] = str(self.zone)
+            self.deadline = 1000 * (entry.app.conf.beat_cron_starting_deadline or _NEVER)
+        elif self.rule is None:
+            self.rule = type(entry.schedule).__name__
+        elif not self.rule >= 0.001:
+            raise ValueError(f"the interval of {entry.name!r} must be at least 0.001 seconds")
+
+    def after(self, moment: int) -> int:
+        """Return the first due time after `moment`."""
+        schedule = self.entry.schedule
+        if isinstance(self.rule, dict):
+            return self._cron(moment / 1000)
+        if isinstance(self.rule, float) and not (schedule.relative and self.rule >= 60):
+            every: int = round(self.rule * 1000)
+            return moment + every - (moment - self.last) % every
+        # Ask other schedules with a stopped clock, and late enough not to get the same event.
+        then, schedule = datetime.fromtimestamp(moment // 1000 + 1, self.zone), copy(schedule)
+        schedule.nowfun = lambda: then
+        left = schedule.remaining_estimate(then)
+        return _NEVER if left is None else 1000 * round(then.timestamp() + left.total_seconds())
+
+    def _cron(self, moment: float) -> int:
+        cron, best = self.entry.schedule, _NEVER
+        # Clocks jump by up to 2 hours. Within 40 years, every date falls on every weekday.
+        wall = datetime.fromtimestamp(moment - 7200, self.zone).replace(second=0, microsecond=0)
+        for _ in range(366 * 40):
+            if wall.timestamp() > best + 10_800:
+                return 1000 * best
+            if not (
+                wall.month in cron.month_of_year
+                and wall.day in cron.day_of_month
+                and wall.isoweekday() % 7 in cron.day_of_week
+            ):
+                wall = wall.replace(hour=23)
+            elif wall.hour in cron.hour:
+                for minute in cron.minute:
+                    first, again = (wall.replace(minute=minute, fold=f).timestamp() for f in (0, 1))
+                    if first <= moment < again and len(cron.hour) == 24:
+                        first = again
+                    best = min(best, int(first)) if first > moment else best
+            wall += timedelta(hours=1)
+        raise ValueError(f"{cron} is never due")
+
+    def due(self, now: int) -> int:
+        """Return the oldest due time within `catch_up`, or else the latest one."""
+        span = max(self.catch_up, 1)
+        while (due := self.after(max(self.last, now - span))) > now and now - span > self.last:
+            span *= 2
+        while due < now - self.catch_up and due < (following := self.after(due)) <= now:
+            due = following
+        return due
+
+
+class Scheduler(beat.Scheduler):  # type: ignore[misc]
+    """Sends the due tasks while this process leads, and waits for its turn otherwise."""
+
+    max_interval = 1
+    _thread: Thread | None = None
+    _lead: Lock | None = None
+
+    def setup_schedule(self) -> None:
+        self.update_from_dict(self.app.conf.beat_schedule)
+        self.install_default_entries(self.schedule)
+        for entry in self.schedule.values():
+            _Plan(entry).after(_now())
+        self._db, self._closed = _connect(self.app).namespace("beat/"), Event()
+        self._changed = SimpleQueue[str]()
+
+    def tick(self) -> float:
+        # In a thread, SIGTERM cannot interrupt a run between recording and sending it.
+        if self._thread is None:
+            self._thread = Thread(target=self._campaign, daemon=True)
+            self._thread.start()
+        return 1
+
+    def close(self) -> None:
+        if self._thread and not self._closed.is_set():
+            self._closed.set()
+            self._changed.put("")
+            self._thread.join(10 if self._lead else 0)
+            self._db.close()
+
+    def _campaign(self) -> None:
+        self.app.set_current()
+        ttl = self.app.conf.get("kvorum_ttl", 10)
+        while not self._closed.is_set():
+            log.info("beat: Standing by")
+            try:
+                with (
+                    self._db.lead("leader", value=socket.gethostname(), ttl=ttl) as self._lead,
+                    self._db.mirror(on_change=lambda change: self._changed.put(change.key)) as keys,
+                ):
+                    log.info("beat: Leading")
+                    self._serve(self._lead, keys)
+            except Exception as error:  # such as a broker that another machine may reach
+                self._lead = None
+                if not self._closed.wait(0.5):
+                    log.warning("beat: Not leading: %r", error)
+
+    def _serve(self, lead: Lock, keys: Mirror[bytes]) -> None:
+        plans: dict[str, _Plan] = {}
+        changed = [*keys, *(f"entries/{name}" for name in self.schedule)]
+        while lead.held and not self._closed.is_set():
+            for name in {key.partition("/")[2] for key in changed if key.startswith(_KINDS)}:
+                plans.pop(name, None)
+                if plan := self._plan(name, lead, keys):
+                    plans[name] = plan
+            now, changed = _now(), []
+            if due := [plan for plan in plans.values() if plan.wake <= now]:
+                self._run(due, lead)
+                keys.wait(timeout=10)
+            wake = min([now + 1000, *(plan.wake for plan in plans.values())])
+            with suppress(Empty):
+                while True:
+                    seconds = 0 if changed else max(wake - _now(), 0) / 1000
+                    changed.append(self._changed.get(timeout=seconds))
+
+    def _plan(self, name: str, lead: Lock, keys: Mirror[bytes]) -> _Plan | None:
+        stored, disabled, run = found = [keys.get(f"{kind}/{name}") for kind in _KINDS]
+        guards = [e or Key(f"{kind}/{name}").missing for kind, e in zip(_KINDS, found, strict=True)]
+        last, rule = 0, None
+        with suppress(Exception):  # an invalid record is replaced
+            last, rule = (int(run.json()["due"]), run.json()["rule"]) if run else (0, None)
+        if not stored and name not in self.schedule:
+            if run and last < _now() - 30_000 * _DAY:  # until then, another version may lead
+                self._db.commit(Delete(run.key), when=[lead, *guards], retry=True)
+            return None
+        try:
+            entry = stored and self.Entry(name, app=self.app, **_decode(stored.value))
+            plan = _Plan(entry or self.schedule[name])
+            plan.last, plan.guards = last, guards
+            plan.wake = plan.after(last if rule == plan.rule else _now())
+            since = int(entry.last_run_at.timestamp() * 1000) if entry else 0
+        except Exception as error:
+            log.error("beat: Skipping the invalid entry %r: %r", name, error)
+            return None
+        if disabled:
+            plan.rule, plan.wake = "disabled", _NEVER
+        if rule != plan.rule:  # runs before the change were not missed
+            is_new = since > last and (not run or rule not in (None, "disabled"))
+            self._record(plan, since if is_new else max(last, _now()), lead)
+        return plan
+
+    def _record(self, plan: _Plan, due: int, lead: Lock) -> bool:
+        """Return whether the run was recorded. Either way, the mirror will report a change."""
+        key, plan.wake = f"runs/{plan.entry.name}", _NEVER
+        # The random part identifies this write, if its response is lost.
+        value = json.dumps({"due": due, "rule": plan.rule, "write": uuid4().hex})
+        while True:
+            try:
+                done = self._db.commit(
+                    Put(key, value), when=[lead, *plan.guards], otherwise=Get(key), retry=True
+                )
+                return bool(done) or (key in done.found and done.found[key].text == value)
+            except (OutcomeUnknown, Unavailable) as error:  # this ends with Lost
+                log.warning("beat: Cannot record %r yet: %s", plan.entry.name, error)
+
+    def _run(self, plans: list[_Plan], lead: Lock) -> None:
+        # A new connection shows that the broker is up before anything is recorded.
+        with self.app.connection_for_write(transport_options={"confirm_publish": True}) as broker:
+            broker.ensure_connection(max_retries=len(broker.alt), interval_start=0, interval_step=0)
+            producer = self.Producer(broker, auto_declare=False)
+            for plan in plans:
+                if not lead.held or self._closed.is_set():
+                    return
+                due = plan.due(_now())
+                if due > plan.wake:
+                    log.warning("beat: Skipping missed runs of %r", plan.entry.name)
+                if _now() - due > plan.deadline:
+                    self._record(plan, due, lead)
+                elif not plan.at_least_once:
+                    if self._record(plan, due, lead) and not self._send(plan, due, producer):
+                        return
+                elif self._send(plan, due, producer):
+                    self._record(plan, due, lead)
+                else:
+                    plan.wake = _now() + 5000
+                    return
+
+    def _send(self, plan: _Plan, due: int, producer: Any) -> bool:
+        entry, when = copy(plan.entry), datetime.fromtimestamp(due / 1000, UTC).isoformat()
+        log.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
+        try:
+            entry.options = plan.options | {
+                "task_id": str(uuid5(NAMESPACE_URL, f"{entry.task} {entry.name} {when}")),
+                "headers": {**plan.options.get("headers", {}), "due": when},
+                "retry": False,  # a retry could double the message
+            }
+            self.apply_async(entry, producer=producer, advance=False)
+        except Exception as error:
+            log.error("beat: Cannot send %r: %s", entry.name, error)
+            return False
+        return True
+
+
+class Once(Task):  # type: ignore[misc]
+    """A base class for tasks that drop a scheduled run if any worker has already done it."""
+
+    remember = 2 * _DAY
+    """How long an ID is remembered, in seconds."""
+
+    @cached_property
+    def _db(self) -> Client:
+        return _connect(self.app)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        if not self.request.get("due"):  # not from the scheduler
+            return super().__call__(*args, **kwargs)
+        key = f"done/{self.request.id}.{self.request.retries}"
+        while True:
+            with suppress(Lost, Unavailable, OutcomeUnknown), ExitStack() as stack:
+                # If a worker dies in the task, its lock expires, and the next message runs.
+                stack.enter_context(self._db.lock(key, ttl=self.app.conf.get("kvorum_ttl", 10)))
+                is_done, lock = self._db.get(key), stack.pop_all()
+                break
+            log.warning("Task %s is waiting for the store", self.request.id)
+        try:
+            if is_done:
+                raise Ignore("repetition")
+            return self.run(*args, **kwargs)
+        finally:
+            with suppress(Error), lock:
+                if not is_done and not isinstance(sys.exception(), SystemExit | Reject):
+                    self._db.put(key, "", ttl=self.remember, retry=True)

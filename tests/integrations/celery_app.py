@@ -1,0 +1,78 @@
+"""The application that test_celery_processes.py runs, with a folder as its broker."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from celery import Celery, signals
+from kombu.transport import filesystem
+
+from kvorum.integrations.celery import Once
+
+
+class Channel(filesystem.Channel):
+    """Moves complete messages into the queue. Otherwise, a worker could read half of one."""
+
+    def _put(self, *args: Any, **kwargs: Any) -> None:
+        super()._put(*args, **kwargs)
+        for name in os.listdir(self.data_folder_out):
+            Path(self.data_folder_out, name).rename(Path(self.data_folder_in, name))
+
+
+class Transport(filesystem.Transport):
+    Channel = Channel
+
+
+outbox = Path(f"outbox-{os.getpid()}")
+outbox.mkdir()
+app = Celery("celery_app")
+app.conf.update(
+    broker_url="filesystem://",
+    broker_transport=f"{__name__}:Transport",
+    broker_transport_options={
+        "data_folder_in": "queue",
+        "data_folder_out": str(outbox),
+        "polling_interval": 0.05,
+    },
+    result_expires=None,  # or Celery adds an entry
+    worker_enable_remote_control=False,
+    worker_prefetch_multiplier=0,
+    **json.loads(os.environ["SETTINGS"]),
+)
+
+
+def note(file: str, *words: str) -> None:
+    with open(file, "a") as lines:
+        lines.write(" ".join(words) + "\n")
+
+
+@signals.task_received.connect
+def received(request: Any, **_: object) -> None:
+    note("received", request.args[0], request.request_dict["due"], request.id)
+
+
+@app.task(name="plain")
+def plain(entry: str) -> None:
+    pass
+
+
+@app.task(name="once", base=Once, bind=True)
+def once(self: Any, entry: str) -> None:
+    note("done", entry, self.request.due, self.request.id)
+
+
+def freeze(mode: str, body: Any) -> None:
+    """Stop this process between recording and sending, if the test has set a trap."""
+    if body[0][0].startswith(mode):
+        with suppress(FileNotFoundError):
+            os.rename(f"trap-{mode}", f"trapped-{os.getpid()}")
+            signal.raise_signal(signal.SIGSTOP)
+
+
+signals.before_task_publish.connect(lambda body, **_: freeze("most", body), weak=False)
+signals.after_task_publish.connect(lambda body, **_: freeze("least", body), weak=False)
