@@ -28,6 +28,7 @@ nav:
       - join.md
   - Integrations:
       - python-etcd3.md
+      - celery.md
   - Testing:
       - testing.md
       - reference/testing.md
