@@ -100,6 +100,9 @@ def test_other_schedules_do_not_depend_on_the_clock() -> None:
             noon = last.replace(hour=12, minute=0, second=0)
             return noon + timedelta(days=noon < last) - self.now()
 
+        def __reduce__(self) -> Any:
+            raise TypeError("RedBeat's rrule cannot be copied either")
+
     assert following(plan(Noon()), "2001-01-01T00:00Z", 2) == "01/12:00+0000 02/12:00+0000"
 
 

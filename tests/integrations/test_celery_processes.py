@@ -14,7 +14,6 @@ from contextlib import ExitStack, contextmanager
 from datetime import datetime
 from itertools import cycle, product
 from pathlib import Path
-from time import time
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
@@ -121,19 +120,20 @@ class Site:
         if kind == "kill":
             machine.start()
             return
-        self.wait_for_runs(time())
+        self.wait_for_runs()
         machine.isolate(False)
         machine.process.send_signal(signal.SIGCONT)
         wait_for(lambda: machine.count("Standing by") > standbys, "former leader", every=0.1)
 
-    def wait_for_runs(self, moment: float, timeout: float = 120) -> None:
-        """Wait until every entry has a recorded run that was due after ``moment``."""
+    def recorded(self) -> dict[str, int]:
+        """The due time of each entry's last run, in milliseconds."""
+        return {entry.key: entry.json()["due"] for entry in self.db.namespace("runs/").range()}
 
-        def is_there() -> bool:
-            runs = [entry.json()["due"] for entry in self.db.range(prefix="runs/")]
-            return len(runs) == len(self.conf["beat_schedule"]) and min(runs) > moment * 1000
-
-        wait_for(is_there, "runs", timeout=timeout, every=0.2)
+    def wait_for_runs(self) -> None:
+        """Wait until every entry has run again. On a busy machine, the leader may be behind."""
+        wait_for(lambda: len(self.recorded()) == len(self.conf["beat_schedule"]), "records")
+        before = self.recorded()
+        wait_for(lambda: not self.recorded().items() & before.items(), "runs", every=0.2)
 
     def lines(self, file: str) -> list[list[str]]:
         path = self.folder / file
@@ -142,13 +142,13 @@ class Site:
     def finish(self) -> dict[str, Tally]:
         """Stop beat, wait for the worker, and compare what it received with the schedule."""
         self.wait_for_all()
-        self.wait_for_runs(time())
+        self.wait_for_runs()
         for machine in self.machines:
             machine.process.terminate()
         assert [machine.process.wait(30) for machine in self.machines] == [0] * len(self.machines)
         assert self.candidates() == []
         wait_for(lambda: not os.listdir(self.folder / "queue"), "empty queue", timeout=120)
-        last = {e.key: e.json()["due"] for e in self.db.namespace("runs/").range()}
+        last = self.recorded()
 
         def received() -> dict[str, Counter[int]] | None:
             found: dict[str, Counter[int]] = defaultdict(Counter)
@@ -184,7 +184,7 @@ def running(
     """Both modes catch up on every run, so that only the faults can lose one."""
     schedule = {
         f"{mode}-{number}": {
-            "task": "once" if mode == "least" and number % 4 == 0 else "plain",
+            "task": "once" if mode == "least" and number == 0 else "plain",
             "schedule": every,
             "args": [f"{mode}-{number}"],
             "options": {"at_least_once": mode == "least", "catch_up": 3600},
@@ -194,8 +194,7 @@ def running(
     with ExitStack() as stack:
         site = Site(stack, folder, servers, beat_schedule=schedule, kvorum_ttl=ttl)
         site.machines += [Machine(site, number) for number in range(machines)]
-        site.wait_for_runs(0)
-        site.wait_for_runs(time())  # every entry has run, so the count has a start
+        site.wait_for_runs()  # every entry has run, so the count has a start
         yield site
 
 
@@ -215,18 +214,19 @@ def test_ten_thousand_runs_in_each_mode(
     binary: str, members: MemberFactory, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     if not request.config.getoption("interop_long"):
-        pytest.skip("takes four minutes: --interop-long")
+        pytest.skip("takes five minutes: --interop-long")
     servers = [members(request.getfixturevalue(binary), name=name) for name in "abc"]
     # Clients must not discover a way around the isolation.
     start_cluster(servers, "--unsafe-no-fsync", "--advertise-client-urls=http://127.0.0.1:1")
     faults: Counter[str] = Counter()
     with running(tmp_path, servers, machines=3, entries=12, every=0.25, ttl=3) as site:
-        end = time() + 10_000 / 12 * 0.25
+        end = max(site.recorded().values()) + 10_000 / 12 * 250
         for kind, mode in cycle(product(("kill", "pause", "isolate", "server"), MODES)):
-            if time() > end:
+            if (now := min(site.recorded().values())) > end:
                 break
             site.fault(kind, mode)
             faults[f"{kind} in {mode}"] += 1
+            wait_for(lambda now=now: min(site.recorded().values()) > now + 5000, "runs", every=0.5)
         found = site.finish()
         print(f"\n{dict(faults)}\n{found}\ndropped by Once: {site.dropped()}")
     assert len(faults) == 8

@@ -57,6 +57,8 @@ class RoughWay:
             if self.is_down:
                 return
             with socket.create_connection(("127.0.0.1", self._target)) as server:
+                for one in (client, server):  # or small pieces are delayed by up to 40 ms
+                    one.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 there = threading.Thread(target=self._pump, args=(client, server), daemon=True)
                 there.start()
                 self._pump(server, client, is_answer=True)

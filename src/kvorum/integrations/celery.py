@@ -9,7 +9,6 @@ import sys
 import time
 from collections.abc import Iterator, MutableMapping
 from contextlib import ExitStack, suppress
-from copy import copy
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from queue import Empty, SimpleQueue
@@ -132,9 +131,10 @@ class _Plan:
             every: int = round(self.rule * 1000)
             return moment + every - (moment - self.last) % every
         # Ask other schedules with a stopped clock, and late enough not to get the same event.
-        then, schedule = datetime.fromtimestamp(moment // 1000 + 1, self.zone), copy(schedule)
-        schedule.nowfun = lambda: then
-        left = schedule.remaining_estimate(then)
+        then = datetime.fromtimestamp(moment // 1000 + 1, self.zone)
+        stopped = object.__new__(type(schedule))  # `copy` fails for RedBeat's rrule
+        vars(stopped).update(vars(schedule), nowfun=lambda: then)
+        left = stopped.remaining_estimate(then)
         return _NEVER if left is None else 1000 * round(then.timestamp() + left.total_seconds())
 
     def _cron(self, moment: float) -> int:
@@ -296,15 +296,15 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                     return
 
     def _send(self, plan: _Plan, due: int, producer: Any) -> bool:
-        entry, when = copy(plan.entry), datetime.fromtimestamp(due / 1000, UTC).isoformat()
+        entry, when = plan.entry, datetime.fromtimestamp(due / 1000, UTC).isoformat()
         log.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
         try:
-            entry.options = plan.options | {
+            options = plan.options | {
                 "task_id": str(uuid5(NAMESPACE_URL, f"{entry.task} {entry.name} {when}")),
                 "headers": {**plan.options.get("headers", {}), "due": when},
                 "retry": False,  # a retry could double the message
             }
-            self.apply_async(entry, producer=producer, advance=False)
+            self.apply_async(self.Entry(**dict(entry, options=options)), producer, advance=False)
         except Exception as error:
             log.error("beat: Cannot send %r: %s", entry.name, error)
             return False
