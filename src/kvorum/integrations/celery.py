@@ -260,7 +260,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         return plan
 
     def _record(self, plan: _Plan, due: int, lead: Lock) -> bool:
-        """Return whether the run was recorded. Either way, the mirror will report a change."""
+        """Return whether the run was recorded. Either way, the entry is planned again."""
         key, plan.wake = f"runs/{plan.entry.name}", _NEVER
         # The random part identifies this write, if its response is lost.
         value = json.dumps({"due": due, "rule": plan.rule, "write": uuid4().hex})
@@ -269,6 +269,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 done = self._db.commit(
                     Put(key, value), when=[lead, *plan.guards], otherwise=Get(key), retry=True
                 )
+                if not done:
+                    self._changed.put(key)
                 return bool(done) or (key in done.found and done.found[key].text == value)
             except (OutcomeUnknown, Unavailable) as error:  # this ends with Lost
                 log.warning("beat: Cannot record %r yet: %s", plan.entry.name, error)
