@@ -20,6 +20,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -47,6 +48,22 @@ _LATER: Final = (
 _PR_SET_CHILD_SUBREAPER: Final = 36  # of prctl(2)
 
 
+def wait_for_exit(process: subprocess.Popen[bytes] | Forked, timeout: float) -> None:
+    """Return as soon as the process has exited, or after ``timeout`` seconds."""
+    if process.poll() is not None:
+        return
+    if not hasattr(os, "pidfd_open"):  # as in conda's Python
+        until = time.monotonic() + timeout
+        while process.poll() is None and time.monotonic() < until:
+            time.sleep(0.01)
+        return
+    watched = os.pidfd_open(process.pid)
+    try:
+        select.select([watched], [], [], timeout)
+    finally:
+        os.close(watched)
+
+
 class Forked:
     """A child of this process that was not started by `subprocess.Popen`, and is used like one."""
 
@@ -67,12 +84,7 @@ class Forked:
 
     def wait(self, timeout: float = SECONDS) -> int:
         """The exit code. Raises subprocess.TimeoutExpired."""
-        if self.poll() is None:
-            watched = os.pidfd_open(self.pid)
-            try:
-                select.select([watched], [], [], timeout)
-            finally:
-                os.close(watched)
+        wait_for_exit(self, timeout)
         code = self.poll()
         if code is None:
             raise subprocess.TimeoutExpired(list(self.args), timeout)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import http.client
 import json
 import os
-import select
 import shutil
 import signal
 import subprocess
@@ -14,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from support.forked import Forked, launcher
+from support.forked import Forked, launcher, wait_for_exit
 from support.ports import free_port
 from support.wait import wait_for
 
@@ -33,12 +32,7 @@ _WANTS_A_START = ("LD_", "PYTHON", "KVORUM_")
 
 def ended(process: subprocess.Popen[bytes] | Forked, timeout: float) -> int:
     """The exit code; TimeoutExpired. Popen's own way looks every 50 ms."""
-    if process.returncode is None:
-        watched = os.pidfd_open(process.pid)
-        try:
-            select.select([watched], [], [], timeout)
-        finally:
-            os.close(watched)
+    wait_for_exit(process, timeout)
     return process.wait(0)
 
 
