@@ -219,6 +219,22 @@ interop-compared: setup
 	$(PYTEST) -m interop $(NOT_TWICE) \
 		$(addprefix --ignore=tests/,$(OTHERS) $(if $(HOT_AS),$(call rooms,$(HOT))))
 
+# Test the backend for torchrun, in a separate environment in the user's cache. The first run downloads PyTorch's
+# CPU build. To use the PyTorch of another Python instead, pass TORCH_PYTHON=path; that Python is not changed.
+TORCH_VENV = $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/kvorum/torch/$(firstword $(shell echo $(TORCH_PYTHON) | cksum))
+torch: private BIN = $(TORCH_VENV)/bin
+torch: $(VENV)/.runs
+	@test -x $(BIN)/pip || $(or $(TORCH_PYTHON),$(PYTHON)) -m venv $(TORCH_VENV)
+	@$(call install,-r requirements.lock setuptools)
+	@export KVORUM_COMPILE=0; $(call install,--no-build-isolation -e . -e server)
+ifdef TORCH_PYTHON
+	@$(TORCH_PYTHON) -c "import importlib.util as u; print(u.find_spec('torch').origin.rsplit('/', 2)[0])" \
+		> "$$($(BIN)/python -c 'import site; print(site.getsitepackages()[0])')/torch.pth"
+else
+	$(BIN)/python -m pip install --quiet --index-url https://download.pytorch.org/whl/cpu torch numpy
+endif
+	KVORUM_PLAIN=1 $(PYTEST) tests/integrations/with_torch.py $(ARGS)
+
 # Test recovery after kills and failpoints, repeatedly. Before a release, use CYCLES=200.
 CYCLES ?= 50
 crash: setup
@@ -281,7 +297,7 @@ lock: setup
 	$(BIN)/python -m pip freeze --all --exclude pip --exclude-editable > requirements.lock
 
 .PHONY: setup run test test-second test-portable test-compiled etcd37 check fix interop crash chaos soak sim fuzz bench \
-	docs recording pb settings blocking lock release upgrade \
+	docs recording pb settings blocking lock release upgrade torch \
 	test-installed $(addprefix test-installed-,$(PARTS) rest plain) \
 	$(addprefix interop-,$(OTHER_PARTS)) $(addprefix test-,$(PARTS) rest) \
 	$(addprefix test-compiled-,$(HOT) rest)

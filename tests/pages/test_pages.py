@@ -41,7 +41,11 @@ def test_each_program_is_shown() -> None:
     assert [name for name in programs if f'--8<-- "{name}"' not in pages] == []
 
 
-@pytest.mark.parametrize("page", list(filter(examples, PAGES)), ids=lambda page: page.name)
+# `make torch` follows the page for PyTorch.
+FOLLOWED: Final = [page for page in PAGES if examples(page) and page.name != "pytorch.md"]
+
+
+@pytest.mark.parametrize("page", FOLLOWED, ids=lambda page: page.name)
 def test_examples(
     page: Path, kvorum_factory: Factory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
