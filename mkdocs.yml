@@ -29,6 +29,7 @@ nav:
   - Integrations:
       - python-etcd3.md
       - celery.md
+      - pytorch.md
   - Testing:
       - testing.md
       - reference/testing.md
