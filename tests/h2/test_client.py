@@ -158,6 +158,21 @@ def test_sending_waits_for_the_server() -> None:
     against_site(story)
 
 
+def test_responses_may_cross_any_number_of_cancellations() -> None:
+    async def story(site: Site, channel: Channel) -> None:
+        calls = [await channel.begun("/t.S/Hold", b"", 60, ()) for _ in range(600)]
+        await until(lambda: len(site.held) == 600)
+        [link] = site.server.links
+        for call, held in zip(calls, list(site.held), strict=True):
+            call.future.cancel()
+            call.rpc.cancel()
+            held.reply(b"too late")
+        assert await channel.unary("/t.S/Now", b"x") == b"x"
+        assert site.server.links == {link}
+
+    against_site(story)
+
+
 def test_a_cancelled_stream() -> None:
     async def story(site: Site, channel: Channel) -> None:
         call = await channel.stream("/t.S/Echo")

@@ -23,6 +23,7 @@ from kvorum.common.h2.core.frames import (
 from kvorum.common.h2.core.hpack import Field, encode
 from kvorum.common.h2.core.limits import Limits
 from kvorum.common.h2.core.message import Inbox, frame_message
+from kvorum.common.h2.core.rules import StreamState
 from kvorum.common.h2.core.status import RpcError, decode_message, encode_timeout, is_grpc
 from kvorum.common.h2.core.stream import Stream
 from kvorum.common.net.urls import URL
@@ -342,6 +343,15 @@ class ClientConnection(Endpoint):
 
     def last_peer_sid(self) -> int:
         return 0
+
+    def state(self, sid: int) -> StreamState:
+        """Ignore frames on all closed streams, as grpc-go does. A client can cancel more calls at
+        once than it remembers, and their responses may already be on their way."""
+        state = super().state(sid)
+        return StreamState.LINGERING if state is StreamState.CLOSED else state
+
+    def on_late_head(self) -> None:
+        """Do not count these frames as abuse, because this side has asked for them."""
 
     def on_head(self, sid: int, block: bytes, end: bool) -> None:
         head = self._heads.get(block)

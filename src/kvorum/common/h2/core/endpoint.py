@@ -490,6 +490,9 @@ class Endpoint(TimeLimits):
         self.decode(block)
         if verdict.action is Action.STREAM_ERROR:
             raise StreamFault(sid, verdict.code, verdict.section)
+        self.on_late_head()
+
+    def on_late_head(self) -> None:
         self.count_nuisance("HEADERS frames on closed streams")
 
     # --- the other frames -----------------------------------------------------------------------
