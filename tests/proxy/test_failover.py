@@ -121,6 +121,22 @@ async def in_use(cluster: list[Member]) -> Member:
 
 
 @story
+async def test_a_lease_is_renewed_before_pings_notice_a_hung_member(members: MemberFactory) -> None:
+    cluster = three(members)
+    proxy = proxy_for(members, cluster, "--dial-keepalive-time=1h")
+    async with Caller(proxy) as caller:
+        await caller.watch(b"shows which member is in use")
+        used = await in_use(cluster)
+        await arrange(cluster, used, "follower")
+        lease = (await caller("LeaseGrant", TTL=60)).ID
+        assert used.process is not None
+        used.process.send_signal(signal.SIGSTOP)
+        assert (await caller("LeaseKeepAlive", ID=lease)).TTL == 60
+        assert "member failed" in proxy.log_text()
+        used.kill()
+
+
+@story
 async def test_a_watch_is_created_while_the_member_fails(members: MemberFactory) -> None:
     cluster = three(members)
     proxy = proxy_for(members, cluster)

@@ -10,7 +10,7 @@ from time import monotonic
 from typing import Any, Final
 
 from kvorum.client.errors import is_undone
-from kvorum.client.methods import MEMBER_LIST, WATCH
+from kvorum.client.methods import KEEP_ALIVE, MEMBER_LIST, WATCH
 from kvorum.common.errors import Code
 from kvorum.common.h2.client.calls import StreamCall
 from kvorum.common.h2.client.channel import Channel
@@ -24,6 +24,7 @@ NEEDS_LEADER: Final = ("hasleader", "true")
 NO_LEADER: Final = "etcdserver: no leader"
 PATIENCE: Final = 10.0  # seconds that a call waits while no member can be reached
 PAUSE: Final = 0.1  # seconds between two rounds through all members
+RENEWAL_SECONDS: Final = 2.0  # pings would notice a hung member too late to save a lease
 RESETS: Final = 500  # per second; members close a connection that resets 1,000 calls per second
 _CANCEL: Final = pb.WatchRequest(cancel_request=pb.WatchCancelRequest()).SerializeToString()
 _READS: Final = ("/Range", "/RangeStream", "/Watch", "/LeaseKeepAlive", "/LeaseTimeToLive")
@@ -92,6 +93,7 @@ class Upstream:
                 except RpcError as error:
                     is_down = error.code == Code.UNAVAILABLE
                     if (is_down or is_undone(error)) and self.urls[0] == url:
+                        get_logger().warn("member failed", endpoint=str(url), error=error.message)
                         self.urls.append(self.urls.pop(0))
                     if not (is_undone(error) or (is_down and (reads or path.endswith(_READS)))):
                         raise
@@ -110,9 +112,12 @@ class Upstream:
         stream = await channel.stream(path, metadata)
         try:
             (stream.rpc.send if path == WATCH.path else stream.rpc.send_only)(message)
-            return stream, await stream.recv() or b""
-        except BaseException:
+            async with asyncio.timeout(RENEWAL_SECONDS if path == KEEP_ALIVE.path else None):
+                return stream, await stream.recv() or b""
+        except BaseException as error:
             self.cancel(path, stream)
+            if isinstance(error, TimeoutError):
+                raise RpcError(Code.UNAVAILABLE, "etcdserver: request timed out") from None
             raise
 
     def cancel(self, path: str, stream: StreamCall) -> None:
