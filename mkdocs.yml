@@ -30,6 +30,7 @@ nav:
       - python-etcd3.md
       - celery.md
       - pytorch.md
+      - apscheduler.md
   - Testing:
       - testing.md
       - reference/testing.md
