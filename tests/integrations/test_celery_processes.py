@@ -214,7 +214,7 @@ def test_ten_thousand_runs_in_each_mode(
     binary: str, members: MemberFactory, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     if not request.config.getoption("interop_long"):
-        pytest.skip("takes five minutes: --interop-long")
+        pytest.skip("takes up to twelve minutes on a busy machine: --interop-long")
     servers = [members(request.getfixturevalue(binary), name=name) for name in "abc"]
     # Clients must not discover a way around the isolation.
     start_cluster(servers, "--unsafe-no-fsync", "--advertise-client-urls=http://127.0.0.1:1")
