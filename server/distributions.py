@@ -37,8 +37,9 @@ SERVER_VERSION: Final = "_server.txt"
 
 
 def in_client(file: Path) -> bool:
-    """Whether this file, given relative to ``src/kvorum``, belongs to the client."""
-    return any(
+    """Whether this file, given relative to ``src/kvorum``, belongs to the client. The stubs of the
+    protobuf modules do not: they are large, and the client's public API has none of their types."""
+    return file.suffix != ".pyi" and any(
         fnmatchcase(file.with_suffix("").as_posix(), Path(directory, name).as_posix())
         for directory, names in CLIENT.items()
         for name in names.split()
