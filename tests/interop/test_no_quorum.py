@@ -20,7 +20,7 @@ from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.api.methods import METHODS, MethodKind
 
 # On a busy machine, passwords that are slow to hash would reach the client's time limit first.
-FLAGS = ("--heartbeat-interval=50", "--election-timeout=500", "--bcrypt-cost=4")
+FLAGS = ("--heartbeat-interval=50", "--bcrypt-cost=4")
 KEY = {"key": b"k"}
 PUT = pb.RequestOp(request_put=pb.PutRequest(key=b"k"))
 GET = pb.RequestOp(request_range=pb.RangeRequest(key=b"k"))
@@ -113,7 +113,9 @@ def ask_all(member: Member, client: Client) -> dict[str, tuple[str, str]]:
 def left_alone(members: MemberFactory, binary: Path, when: str) -> dict[str, tuple[str, str]]:
     """What a member of two answers after the other one was killed."""
     pair = [members(binary, name=name) for name in "ab"]
-    start_cluster(pair, *FLAGS)
+    # "Meanwhile" means that all requests arrive before the member notices the loss. That must also
+    # hold on a busy machine.
+    start_cluster(pair, *FLAGS, f"--election-timeout={2000 if 'meanwhile' in when else 500}")
     clients = [Client(member.endpoint).wait_connected() for member in pair]
     status = clients[0].call(STATUS)
     leader = int(status.leader != status.header.member_id)
