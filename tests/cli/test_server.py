@@ -72,7 +72,8 @@ def test_version_imports_next_to_nothing(tmp_path: Path) -> None:
     )
     done = run(Path(sys.executable), "-c", code, cwd=tmp_path)
     assert done.stdout.splitlines()[-1] == (
-        "['kvorum.compiled', 'kvorum.version', 'kvorum.commands', 'kvorum.commands.cli', "
+        "['kvorum.version', 'kvorum.installed', 'kvorum.compiled', "
+        "'kvorum.commands', 'kvorum.commands.cli', "
         "'kvorum.common', 'kvorum.common.stdio', 'kvorum.commands.cli.server', "
         "'kvorum.common.buildinfo']"
     )

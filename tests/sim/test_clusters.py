@@ -17,6 +17,8 @@ from sim.bugs import BUGS
 from sim.plan import Plan
 from sim.run import Report, run
 
+pytestmark = pytest.mark.plain  # the simulation replaces parts of the modules
+
 REPOSITORY = Path(__file__).resolve().parents[2]
 SEEDS = (4, 7, 13, 16)
 """Together they have every kind of fault that the tests below look for."""
