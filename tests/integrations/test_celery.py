@@ -236,6 +236,10 @@ def test_a_new_schedule_has_no_missed_runs(site: Site) -> None:
         {"schedule": schedule(60, relative=True)},
         {"args": [object()]},
         {"options": {"catch_up": None}},
+        {"options": {"catch_up": "1"}},
+        {"options": {"catch_up": -1}},
+        {"options": {"at_least_once": "false"}},
+        {"args": "abc"},
         {"tsak": "a"},
     ],
 )
@@ -258,6 +262,28 @@ def test_invalid_values_do_not_stop_the_rest(site: Site, caplog: pytest.LogCaptu
     assert caplog.text.count("Skipping the invalid entry") == len(wrong)
     assert "Cannot send 'unsent'" in caplog.text
     assert "Not leading" not in caplog.text
+
+
+def test_invalid_and_disabled_entries_can_be_found(site: Site) -> None:
+    site.db.put("entries/junk", "x")
+    site.entries.disable("ghost")
+    with pytest.raises(ValueError, match="entry 'junk' is invalid"):
+        site.entries["junk"]
+    assert ("junk" in site.entries, site.entries.disabled()) == (True, ["ghost"])
+    site.entries.clear()
+    assert not site.entries
+
+
+def test_wrong_settings_stop_beat_with_their_name(site: Site) -> None:
+    with pytest.raises(ValueError, match=r"beat_schedule\['a'\] is invalid"):
+        site.beat(site.app(a=often("a", timezone="Mars/Olympus")))
+    app = site.app(a=often("a"))
+    app.conf.kvorum_ttl = 0.5
+    with pytest.raises(ValueError, match="kvorum_ttl"):
+        site.beat(app)
+    app.conf.kvorum_ttl = "10"
+    site.beat(app)
+    site.wait("a")
 
 
 def test_a_rolling_deployment(site: Site) -> None:

@@ -35,6 +35,13 @@ def _connect(app: Any) -> Client:
     return Client(*filter(None, [app.conf.get("kvorum_url")])).namespace("celery/")
 
 
+def _ttl(app: Any) -> int:
+    value = app.conf.get("kvorum_ttl", 10)  # text, if it comes from an environment variable
+    if not str(value).isdigit() or not int(value):
+        raise ValueError(f"kvorum_ttl must be a positive whole number of seconds, not {value!r}")
+    return int(value)
+
+
 def _now() -> int:
     """All times are whole milliseconds since 1970, so that every machine computes the same."""
     return time.time_ns() // 1_000_000
@@ -68,12 +75,26 @@ class Entries(MutableMapping[str, dict[str, Any]]):
             raise ValueError(f"only plain intervals and crontabs can be stored: {entry.schedule}")
         stored = {field: getattr(entry, field) for field in ("task", "args", "kwargs", "options")}
         stored |= {"schedule": schedule, "since": entry.last_run_at.timestamp()}
+        if not isinstance(entry.args, list | tuple):
+            raise TypeError(f"the args of {name!r} must be a list or a tuple")
         self._db.put(f"beat/entries/{name}", json.dumps(stored), retry=True)
 
     def __getitem__(self, name: str) -> dict[str, Any]:
         if (found := self._db.get(f"beat/entries/{name}")) is None:
             raise KeyError(name)
-        return {key: value for key, value in _decode(found.value).items() if key != "last_run_at"}
+        try:
+            entry = _decode(found.value)
+        except Exception as error:
+            raise ValueError(f"the stored entry {name!r} is invalid: {error!r}") from None
+        del entry["last_run_at"]
+        return entry
+
+    def __contains__(self, name: object) -> bool:
+        return self._db.get(f"beat/entries/{name}") is not None
+
+    def clear(self) -> None:
+        for name in list(self):  # without reading them, because they may be invalid
+            del self[name]
 
     def __delitem__(self, name: str) -> None:
         if not self._db.get(f"beat/entries/{name}"):
@@ -94,6 +115,10 @@ class Entries(MutableMapping[str, dict[str, Any]]):
         """Send an entry again, from now on."""
         self._db.delete(f"beat/disabled/{name}", retry=True)
 
+    def disabled(self) -> list[str]:
+        """Return the names of all disabled entries."""
+        return [entry.key for entry in self._db.namespace("beat/disabled/").range()]
+
     def close(self) -> None:
         self._db.close()
 
@@ -107,7 +132,12 @@ class _Plan:
     def __init__(self, entry: Any) -> None:
         self.entry, self.options = entry, dict(entry.options)
         self.at_least_once = self.options.pop("at_least_once", False)
-        self.catch_up = int(1000 * self.options.pop("catch_up", _DAY if self.at_least_once else 0))
+        catch_up = self.options.pop("catch_up", _DAY if self.at_least_once else 0)
+        if not isinstance(catch_up, int | float) or catch_up < 0:
+            raise ValueError(f"catch_up of {entry.name!r} must be seconds, not {catch_up!r}")
+        if self.at_least_once not in (True, False):
+            raise ValueError(f"at_least_once of {entry.name!r} must be True or False")
+        self.catch_up = int(1000 * catch_up)
         if not entry.task or not isinstance(entry.schedule, schedules.BaseSchedule):
             raise ValueError(f"entry {entry.name!r} needs a task and a schedule")
         zone = entry.schedule.now().tzinfo
@@ -180,7 +210,11 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self.update_from_dict(self.app.conf.beat_schedule)
         self.install_default_entries(self.schedule)
         for entry in self.schedule.values():
-            _Plan(entry).after(_now())
+            try:
+                _Plan(entry).after(_now())
+            except Exception as error:
+                raise ValueError(f"beat_schedule[{entry.name!r}] is invalid: {error}") from None
+        self._ttl = _ttl(self.app)
         self._db, self._closed = _connect(self.app).namespace("beat/"), Event()
         self._changed = SimpleQueue[str]()
 
@@ -200,19 +234,21 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     def _campaign(self) -> None:
         self.app.set_current()
-        ttl = self.app.conf.get("kvorum_ttl", 10)
+        election, pause = self._db.lead("leader", value=socket.gethostname(), ttl=self._ttl), 0.0
         while not self._closed.is_set():
-            log.info("beat: Standing by")
+            began = time.monotonic()
             try:
+                log.info("beat: Standing by behind %s", election.contenders() or "nobody")
                 with (
-                    self._db.lead("leader", value=socket.gethostname(), ttl=ttl) as self._lead,
+                    election as self._lead,
                     self._db.mirror(on_change=lambda change: self._changed.put(change.key)) as keys,
                 ):
                     log.info("beat: Leading")
                     self._serve(self._lead, keys)
             except Exception as error:  # such as a broker that another machine may reach
                 self._lead = None
-                if not self._closed.wait(0.5):
+                pause = min(pause + 0.5, 5) if time.monotonic() - began < 1 else 0.5
+                if not self._closed.wait(pause):
                     log.warning("beat: Not leading: %r", error)
 
     def _serve(self, lead: Lock, keys: Mirror[bytes]) -> None:
@@ -252,7 +288,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         except Exception as error:
             log.error("beat: Skipping the invalid entry %r: %r", name, error)
             return None
+        if last > _now() + 60_000:
+            log.warning("beat: The last run of %r is in the future: check the clocks", name)
         if disabled:
+            log.info("beat: The entry %r is disabled", name)
             plan.rule, plan.wake = "disabled", _NEVER
         if rule != plan.rule:  # runs before the change were not missed
             is_new = since > last and (not run or rule not in (None, "disabled"))
@@ -303,7 +342,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         try:
             options = plan.options | {
                 "task_id": str(uuid5(NAMESPACE_URL, f"{entry.task} {entry.name} {when}")),
-                "headers": {**plan.options.get("headers", {}), "due": when},
+                "headers": {**(plan.options.get("headers") or {}), "due": when},
                 "retry": False,  # a retry could double the message
             }
             self.apply_async(self.Entry(**dict(entry, options=options)), producer, advance=False)
@@ -330,7 +369,7 @@ class Once(Task):  # type: ignore[misc]
         while True:
             with suppress(Lost, Unavailable, OutcomeUnknown), ExitStack() as stack:
                 # If a worker dies in the task, its lock expires, and the next message runs.
-                stack.enter_context(self._db.lock(key, ttl=self.app.conf.get("kvorum_ttl", 10)))
+                stack.enter_context(self._db.lock(key, ttl=_ttl(self.app)))
                 is_done, lock = self._db.get(key), stack.pop_all()
                 break
             log.warning("Task %s is waiting for the store", self.request.id)
