@@ -70,7 +70,8 @@ class Contest:
                 name = names[(first + offset) % 3]
                 if self.side.members[name].running:
                     reply = self.clients[name].raw(rpc.path, message)
-                    if reply.ok or "not found" in reply.details:
+                    # An earlier attempt may have taken effect just before its member was killed.
+                    if reply.ok or "not found" in reply.details or "exists" in reply.details:
                         return reply
             return None
 

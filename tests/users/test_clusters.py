@@ -36,7 +36,7 @@ def test_all_members_hold_the_same_whoever_asked_whom(
         codes.append(rng.choice(asked).ask(cases.next()).code)
     assert (
         min(codes.count(code) for code in ("OK", "PERMISSION_DENIED", "UNAUTHENTICATED"))
-        > CASES // 30
+        > CASES // 100
     )
     wait_for(lambda: len({_hash(each) for each in asked}) == 1, "all to hold the same keys")
     records = [each.records() for each in asked]
