@@ -31,13 +31,6 @@ from apscheduler.triggers.interval import IntervalTrigger
 from support.member import Member
 from support.project import ROOT
 from support.rough_way import RoughWay
-from support.stores import (  # noqa: F401 - fixtures
-    store,
-    store_factory,
-    store_of_etcd35,
-    store_of_etcd37,
-    store_of_ours,
-)
 from support.wait import wait_for
 
 from kvorum import Client, OutcomeUnknown
@@ -109,7 +102,7 @@ def fleets() -> Iterator[Callable[[str], Fleet]]:
 
 
 @pytest.fixture
-def fleet(fleets: Callable[[str], Fleet], store: Member) -> Fleet:  # noqa: F811
+def fleet(fleets: Callable[[str], Fleet], store: Member) -> Fleet:
     return fleets(store.endpoint)
 
 

@@ -17,7 +17,6 @@ from pathlib import Path
 import pytest
 from support.member import Member, MemberFactory, start_cluster
 from support.rough_way import RoughWay
-from support.stores import store_factory  # noqa: F401 - a fixture
 from support.wait import wait_for
 
 from kvorum import Client
@@ -89,7 +88,7 @@ def kill_leader(db: Client, members: list[Member]) -> None:
 @pytest.mark.parametrize("server", ["kvorum", "new_etcd"])
 def test_ten_thousand_runs(
     server: str,
-    store_factory: MemberFactory,  # noqa: F811
+    store_factory: MemberFactory,
     tmp_path: Path,
     request: pytest.FixtureRequest,
 ) -> None:

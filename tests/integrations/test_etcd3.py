@@ -29,13 +29,6 @@ from support.certificates import Authority
 from support.member import Member, MemberFactory, start_cluster
 from support.ports import free_port
 from support.project import ROOT
-from support.stores import (  # noqa: F401 - fixtures
-    store,
-    store_factory,
-    store_of_etcd35,
-    store_of_etcd37,
-    store_of_ours,
-)
 from support.wait import wait_for
 
 import etcd3
@@ -53,7 +46,7 @@ def connect(member: Member, **options: Any) -> etcd3.Etcd3Client:
 
 
 @pytest.fixture
-def etcd(store: Member) -> Iterator[etcd3.Etcd3Client]:  # noqa: F811
+def etcd(store: Member) -> Iterator[etcd3.Etcd3Client]:
     with connect(store) as client:
         yield client
 
@@ -193,7 +186,7 @@ def test_a_lock_recognizes_an_attempt_whose_response_was_lost(
 
 @pytest.mark.parametrize("imports", ["", "import grpc"])
 def test_other_errors_are_grpcs_only_if_the_program_has_imported_it(
-    store_of_ours: Member,  # noqa: F811
+    store_of_ours: Member,
     imports: str,
 ) -> None:
     program = f"""{imports}
@@ -315,7 +308,7 @@ def job(name: str) -> None:
 
 
 def test_apschedulers_own_job_store(
-    store: Member,  # noqa: F811
+    store: Member,
     key: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -17,13 +17,6 @@ import pydantic
 import pytest
 from support.member import Member
 from support.project import ROOT
-from support.stores import (  # noqa: F401 - fixtures
-    store,
-    store_factory,
-    store_of_etcd35,
-    store_of_etcd37,
-    store_of_ours,
-)
 
 from kvorum import AsyncClient, Client, Unfit
 from kvorum.integrations.settings import live
@@ -46,7 +39,7 @@ class Plain:
 
 
 @pytest.fixture
-def db(store: Member) -> Iterator[Client]:  # noqa: F811
+def db(store: Member) -> Iterator[Client]:
     with Client(store.endpoint) as client:
         yield client.namespace(f"{uuid4()}/")
 
@@ -113,7 +106,7 @@ def test_changes_arrive_after_servers_and_hooks_fail(kvorum_cluster: Cluster) ->
     asyncio.run(follow())
 
 
-def test_the_examples_for_fastapi_and_django_serve_requests(store_of_ours: Member) -> None:  # noqa: F811
+def test_the_examples_for_fastapi_and_django_serve_requests(store_of_ours: Member) -> None:
     page = (ROOT / "docs" / "settings.md").read_text()
     program = "".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL))
     program += """
