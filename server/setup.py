@@ -54,11 +54,12 @@ HOT = {
     ),
     "member/server": "reactions",
     "member/server/apply": "answers applier entries entry_check v2request",
-    "member/server/cluster": "heartbeats host promises",
+    "member/server/cluster": "heartbeats host",
     "member/server/consensus": (
         "applied intake message_filter outbox proposer raftnode reads request"
     ),
     "member/server/disk": "diskthread kernelsync logwriter",
+    "member/server/repair": "checkpoints log_loss",
     "member/server/sidecar": "calls reports sampling writes",
     "member/server/kv": (
         "compares header longreads operations permissions puts quota ranges times touches txn"

@@ -11,9 +11,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Final
 
+from kvorum.common import errors
+from kvorum.common.h2.server.http import text_response
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import Index, LeaseID
-from kvorum.member.backend import Backend, reading
+from kvorum.member.backend import Backend, CorruptRecord, reading
 from kvorum.member.backend.foreign import ForeignDatabase
 from kvorum.member.backend.reading import BackendReader
 from kvorum.member.bootstrap import restart
@@ -37,7 +39,6 @@ from kvorum.member.raft.types import NO_LIMIT, ConfState, EntryID, HardState, Ms
 from kvorum.member.server.apply import meta
 from kvorum.member.server.apply.entries import StateMachine
 from kvorum.member.server.cluster.cluster_work import ClusterWork
-from kvorum.member.server.cluster.promises import Promises
 from kvorum.member.server.consensus import raftnode
 from kvorum.member.server.consensus.message_filter import MessageFilter
 from kvorum.member.server.consensus.reads import LinearizableReads
@@ -46,6 +47,10 @@ from kvorum.member.server.disk.logwriter import LogWriter
 from kvorum.member.server.kv import txn as txns
 from kvorum.member.server.kv.operations import take_apart
 from kvorum.member.server.reactions import Reactions
+from kvorum.member.server.repair.log_loss import LogLossDetector
+from kvorum.member.server.repair.manifest import Manifest
+from kvorum.member.server.repair.records import RecordRepairer
+from kvorum.member.server.repair.rejoin import MemberReplacer
 from kvorum.member.server.snapshots import sending
 from kvorum.member.wal.encoder import Encoder
 from kvorum.member.wal.reading import Collector
@@ -712,17 +717,81 @@ def _lease_ended_by_a_follower(p: Patches) -> None:
 # Damaged disks
 
 
-@bug("forgotten-votes", within=50, fault="rot")
+@bug("forgotten-votes", within=50, fault="damage")
 def _forgotten_votes(p: Patches) -> None:
-    """Who has lost the end of its log goes on under its old id, and may vote twice."""
-
-    async def check(self: Promises, http: object, urls: object) -> None:
-        """Ask nobody."""
-
-    p.set(Promises, "check", check)
+    """A member that has lost the end of its log continues under its old ID, and may vote twice."""
+    p.set(LogLossDetector, "_check_received", lambda self, witness: None)
 
 
-@bug("damaged-record-served", within=50, fault="rot")
+@bug("rolled-back-leader-votes", within=50, fault="damage")
+def _rolled_back_leader_votes(p: Patches) -> None:
+    """A leader whose disk was rolled back helps to elect a member without the entries it sent."""
+    p.set(LogLossDetector, "_restrict_votes", lambda self, witness: None)
+
+
+@bug("damage-becomes-result", within=200, fault="damage")
+def _damage_becomes_result(p: Patches) -> None:
+    """A transaction that needs a damaged record is refused here, and applied on the others."""
+
+    def made(apply: Any) -> Any:
+        def refusing(self: StateMachine, steps: Any) -> Any:
+            try:
+                return apply(self, steps)
+            except CorruptRecord:
+                raise errors.DamagedRecord from None
+
+        return refusing
+
+    p.wrap(StateMachine, "_txn", made)
+
+
+@bug("log-from-entry-1-is-complete", within=200, fault="damage")
+def _log_from_entry_1_is_complete(p: Patches) -> None:
+    """Every log that starts at entry 1 is taken for the whole history, also after a restore."""
+
+    def made(read: Any) -> Any:
+        def credulous(self: Manifest, member_dir: Any) -> None:
+            read(self, member_dir)
+            self.facts = self.facts._replace(log_is_complete=True)
+
+        return credulous
+
+    p.wrap(Manifest, "__init__", made)
+
+
+@bug("repair-blocks-peers", within=200, fault="damage")
+def _repair_blocks_peers(p: Patches) -> None:
+    """A member that waits for a record does not respond to others, as if its loop were blocked."""
+
+    def made(handle: Any) -> Any:
+        return lambda self, request: (
+            text_response(503, "") if self.damaged else handle(self, request)
+        )
+
+    p.wrap(RecordRepairer, "handle", made)
+
+
+@bug("removed-and-not-added", within=50, fault="damage")
+def _removed_and_not_added(p: Patches) -> None:
+    """Only the member that has begun a replacement finishes it, unless it is killed first."""
+
+    async def finish_replacements(self: MemberReplacer) -> None:
+        """Leave it to that member."""
+
+    p.set(MemberReplacer, "finish_replacements", finish_replacements)
+
+
+@bug("learner-rejoins-as-voter", within=50, fault="damage")
+def _learner_rejoins_as_voter(p: Patches) -> None:
+    """A learner that has lost its log comes back as a voter."""
+
+    def made(plan: Any) -> Any:
+        return lambda self, former, urls: plan(self, former, urls)._replace(is_learner=False)
+
+    p.wrap(MemberReplacer, "_plan", made)
+
+
+@bug("damaged-record-served", within=50, fault="damage")
 def _damaged_record_served(p: Patches) -> None:
     """Checksums are written, but not compared."""
     p.set(reading, "is_sound", lambda rev, stored: True)

@@ -7,6 +7,8 @@ from random import Random
 from typing import Any
 
 from kvorum.common.types import MemberID
+from kvorum.member.raft.types import ConfChange
+from kvorum.member.server.consensus.proposer import Ignored
 from sim.clientnet import ClientNet
 from sim.ledger import Ledger
 from sim.member import Member
@@ -63,15 +65,25 @@ class Cluster:
         member.on_failure = self._failed
         return member
 
-    def begin(self) -> None:
+    def begin(
+        self, size: int, before_start: Callable[[Member], None] = lambda member: None
+    ) -> None:
         """Start a new cluster."""
-        first = [self.new_member() for _ in range(self.plan.members)]
+        first = [self.new_member() for _ in range(size)]
         self.members += first
         for member in first[: self.plan.slow_disks]:
             member.disk.pace, member.disk.stalls = self.plan.sync_ms / 1000, self.plan.disks_stall
         for member in first:
             member.initial = first
+            before_start(member)
             member.start()
+
+    def propose(self, change: ConfChange) -> None:
+        """Propose a membership change at the leader, if there is one."""
+        leader = self.leader()
+        if leader is not None and leader.server is not None:
+            propose = leader.server.consensus.raft.propose_conf_change
+            self.world.after(0.0, propose, change, Ignored(), process=leader.process)
 
     def alive(self) -> list[Member]:
         return [member for member in self.members if member.alive]

@@ -132,6 +132,18 @@ class Directory:
 Node = File | Directory
 
 
+def _copied(node: Node) -> Node:
+    if isinstance(node, Directory):
+        directory = Directory(node.number)
+        directory.change({name: _copied(child) for name, child in node.entries.items()})
+        return directory
+    file = File(node.number)
+    file.write(0, bytes(node.data))
+    file.resize(node.size)
+    file.database = node.database and node.database.copy()
+    return file
+
+
 def _rename(entries: dict[str, Node], changes: dict[str, Node | None]) -> None:
     for name, node in changes.items():
         if node is None:
@@ -186,6 +198,12 @@ class Disk:
 
     def cut_power(self, random: Random) -> None:
         self.root.cut_power(random)
+
+    def copy(self) -> Directory:
+        """Return a copy of all files, as a snapshot of the machine would have them."""
+        root = _copied(self.root)
+        assert isinstance(root, Directory)
+        return root
 
     def release_locks(self) -> None:
         for node in self.walk(self.root):

@@ -12,16 +12,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.common.h2.server.http import HttpHandler, HttpRequest, HttpResponse, split_target
 from kvorum.common.types import MemberID
-from kvorum.member.backend import sums
-from kvorum.member.membership import RaftCluster
-from kvorum.member.peer.handshake import CLUSTER_ID
+from kvorum.member.backend.image import FORMAT
+from kvorum.member.peer.handshake import CLUSTER_ID, IMAGES
 from kvorum.member.peer.http_client import HttpClient, HttpReply
 from kvorum.member.raft.codec import decode_snapshot
 from kvorum.member.raft.types import Snapshot
-from kvorum.member.server.cluster.lending import PATH as DATABASE
-from kvorum.member.server.cluster.lending import SIZE
-from kvorum.member.server.upkeep.mending import PATH as RECORDS
-from kvorum.member.server.upkeep.mending import Copy
+from kvorum.member.server.repair.replace_db import NoDatabase
+from kvorum.member.server.repair.serve_db import LENGTH_BYTES, PATH
 from sim.doors import LATE, Door
 
 if TYPE_CHECKING:
@@ -132,27 +129,14 @@ class Collected:
 
 
 async def download(http: SimHttp, url: str, cluster: str, target: Path) -> Snapshot:
-    """`kvorum.member.bootstrap.rescue._download`."""
-    reply = await http.request("GET", url, DATABASE, headers={CLUSTER_ID: cluster}, timeout=10.0)
+    """`kvorum.member.server.repair.replace_db._download`."""
+    headers = {CLUSTER_ID: cluster, IMAGES: FORMAT}
+    reply = await http.request("GET", url, PATH, headers=headers, timeout=5.0)
     if reply.status != 200 or not reply.body:
-        raise ConnectionResetError(f"{url}: no database")
-    end = SIZE + int.from_bytes(reply.body[:SIZE], "big")
+        raise NoDatabase(f"status {reply.status}", is_final=reply.status == 404)
+    end = LENGTH_BYTES + int.from_bytes(reply.body[:LENGTH_BYTES], "big")
     await asyncio.to_thread(target.write_bytes, reply.body[end:])
-    return decode_snapshot(reply.body[SIZE:end])
-
-
-def fetch_copy(http: SimHttp, cluster: RaftCluster, rev: bytes, patience: float) -> Copy:
-    """`kvorum.member.server.upkeep.mending.fetch_copy`: it takes no time, and any way will do."""
-    is_unknown = False
-    for other in cluster.others():
-        site = http._network.sites.get(other.peer_urls[0])
-        if site is not None and site.process.alive:
-            headers = [(CLUSTER_ID.lower(), f"{cluster.id:x}")]
-            reply = site.handle(HttpRequest("GET", RECORDS + rev.hex(), "", headers, b"", "1.1"))
-            if reply.status == 200 and sums.is_sound(rev, reply.body):
-                return Copy(reply.body[: -sums.SIZE], other.name)
-            is_unknown |= reply.status == 404
-    return Copy(is_unknown=is_unknown)
+    return decode_snapshot(reply.body[LENGTH_BYTES:end])
 
 
 class Site:

@@ -42,7 +42,9 @@ def is_image(path: Path) -> bool:
 
 def image_value(path: Path, bucket: Bucket, key: bytes) -> bytes | None:
     """As it is found in the buckets whose keys are kept as they are."""
-    stored = content(path.read_bytes()).get(bucket.encode(), {}).get(key)
+    database = path._node().database  # type: ignore[attr-defined] # a simulated path
+    trees = database and {name: tree.items for name, tree in database.trees.items()}
+    stored = (trees or content(path.read_bytes())).get(bucket.encode(), {}).get(key)
     return stored and stored[:-SIZE]
 
 

@@ -14,7 +14,10 @@ from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
 from kvorum.common.types import Index, MemberID
+from kvorum.member.backend import BackendError
 from kvorum.member.raft.types import NO_LIMIT, Entry, EntryType, Message, MsgType, StateType
+from kvorum.member.server.errors import DivergedDatabase, StartError
+from kvorum.member.wal.errors import WALError
 from sim.process import Process
 
 if TYPE_CHECKING:
@@ -67,6 +70,8 @@ class Book:
     """The term of the entry before one, by that one's index and term."""
     revisions: dict[int, int] = field(default_factory=dict)
     """After each applied entry, as far as it was looked at."""
+    tables: dict[int, int] = field(default_factory=dict)
+    """The digest of the small tables after each applied entry, as far as it was looked at."""
     records: dict[bytes, bytes] = field(default_factory=dict)
     """Of each revision of the key space, by its key."""
     configurations: dict[int, object] = field(default_factory=dict)
@@ -81,6 +86,7 @@ class Ledger:
         self.book = Book()
         self.wrong: list[str] = []
         self.applied_entries = 0
+        self.on_pending_member: Callable[[Member], None] = lambda member: None
         self._cluster = cluster
         self._lives: dict[Process, Life] = {}
         self._promises: dict[MemberID, Promises] = {}
@@ -118,7 +124,7 @@ class Ledger:
 
     def is_removed(self, member: Member) -> bool:
         """Whether the cluster has decided to be without a member."""
-        if member.rots:
+        if member.is_damaged:
             return False  # it comes back under another id
         removed = [
             m.server.state.cluster.removed for m in self._cluster.members if m.alive and m.server
@@ -129,8 +135,11 @@ class Ledger:
         """Whether that a member ends is in order: it was removed, its disk has failed, or it could
         not join yet."""
         reasons = ("CannotJoin", "Removed")
-        ill = member.rots or member.disk.failed
-        return ill or self.is_removed(member) or type(error).__name__ in reasons
+        # Members never differ in a correct run, so this error is not caused by the disk.
+        is_damage = isinstance(error, BackendError | StartError | WALError)
+        is_damage = is_damage and not isinstance(error, DivergedDatabase)
+        is_ill = member.disk.failed or (member.is_damaged and is_damage)
+        return is_ill or self.is_removed(member) or type(error).__name__ in reasons
 
     def _check_memory(self, member: Member, raft: Raft) -> None:
         """Durability: what it has told others it still knows."""
@@ -306,8 +315,9 @@ class Ledger:
 
             result = apply(entries, changing, until)
             entries = [one for one in entries if one.index <= server.consensus.applier.index]
-            self._applied(life, entries, server, result)
-            self._configured(life, entries, configurations)
+            if entries:  # there are none if the first one waits for a damaged record
+                self._applied(life, entries, server, result)
+                self._configured(life, entries, configurations)
             return result
 
         server.consensus.applier.apply = wrapped
@@ -338,6 +348,9 @@ class Ledger:
                 )
         life.applied = entries[-1].index
         self._agree(life, book.revisions, life.applied, server.state.store.rev)
+        self._agree(life, book.tables, life.applied, server.state.digest.essential)
+        if batch.members and server.state.cluster.pending is not None:
+            self.on_pending_member(life.member)
         if server.state.store.rev < life.revision:
             self.complain(
                 f"{life.member} went from revision {life.revision} to {server.state.store.rev}"

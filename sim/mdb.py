@@ -49,7 +49,8 @@ class Contents:
 
     def copy(self) -> Contents:
         twin = Contents()
-        twin.trees, twin.writes = dict(self.trees), self.writes
+        twin.trees = {name: Tree(dict(tree.items)) for name, tree in self.trees.items()}
+        twin.writes = self.writes
         return twin
 
 
@@ -62,6 +63,8 @@ class Lmdb:
     CorruptedError = lmdb.CorruptedError
     DiskError = lmdb.DiskError
     InvalidError = lmdb.InvalidError
+    IncompatibleError = lmdb.IncompatibleError
+    NotFoundError = lmdb.NotFoundError
     PageNotFoundError = lmdb.PageNotFoundError
     PanicError = lmdb.PanicError
     VersionMismatchError = lmdb.VersionMismatchError
@@ -74,14 +77,18 @@ class Lmdb:
         name = os.fsdecode(path)
         file = self._system.process.disk.need(name)
         assert isinstance(file, File)
-        if file.database is None:
+        if file.database is None and options.get("readonly"):
+            # The image stays as it is, so it is read from a copy.
+            contents, file = _decode(file), File(0)
+            file.database = contents
+        elif file.database is None:
             if file.size:
                 file.database = _decode(file)
             else:
                 file.database = Contents()
             _resize(file)
         lock = f"{name}-lock"
-        if not self._system.os.path.exists(lock):
+        if options.get("lock", True) and not self._system.os.path.exists(lock):
             self._system.Path(lock).touch()
         return Environment(file, self._system)
 
@@ -103,10 +110,12 @@ class Environment:
         """Even with ``buffers``, values are bytes, which support everything that buffers do."""
         return Transaction(self, db, write)
 
-    def open_db(self, name: bytes, txn: object = None, create: bool = True) -> bytes:
+    def open_db(self, name: bytes, txn: Transaction | None = None, create: bool = True) -> bytes:
         if not create and name not in self.contents.trees:
             raise lmdb.NotFoundError(f"no database {name!r}")
-        self.contents.trees.setdefault(name, Tree({}))
+        tree = self.contents.trees.setdefault(name, Tree({}))
+        if txn is not None:
+            txn.trees().setdefault(name, tree)
         return name
 
     def stat(self) -> dict[str, int]:
@@ -216,8 +225,8 @@ class Transaction:
             self._environment.committed(self._changed)
 
     def id(self) -> int:
-        """The number of the last write that it sees."""
-        return self._number
+        """The number of its own commit, or for a reader, of the last one that it sees."""
+        return self._number + self._write
 
     def abort(self) -> None:
         self._changed = {}
@@ -312,4 +321,5 @@ def _decode(file: File) -> Contents:
     contents = Contents()
     for name, items in content(file.read(0, file.size)).items():
         contents.trees[name] = Tree(items)
+    contents.writes = 1
     return contents

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -12,11 +13,9 @@ from kvorum.common.telemetry import Telemetry
 from kvorum.common.types import MemberID
 from kvorum.member.api.rpc.health import HealthService
 from kvorum.member.api.rpc.services import build_methods
-from kvorum.member.backend import CorruptError
-from kvorum.member.bootstrap.recovery import recover
-from kvorum.member.bootstrap.rejoin import become_voter
 from kvorum.member.bootstrap.start import bootstrap
-from kvorum.member.server.errors import LOST_LOG, DamagedDatabase
+from kvorum.member.server.errors import LOST_LOG, DamagedDatabase, LostLog
+from kvorum.member.server.repair.startup import repair_and_open
 from kvorum.member.server.server import Server
 from sim.disk import Disk
 from sim.http import SimHttp, Site
@@ -24,7 +23,7 @@ from sim.network import Network, SimTransport
 from sim.process import Clock, Process
 from sim.sidecar import SimSidecar
 from sim.system import System
-from sim.world import World
+from sim.world import World, with_loop, without_loop
 
 if TYPE_CHECKING:
     from kvorum.member.peer.interface import Host, Transport
@@ -64,8 +63,12 @@ class Member:
         self.starts = 0
         self.initial: list[Member] = []
         self.joins = False
-        self.rots = False
-        """Whether its disk changes what is on it: see `sim.rot`."""
+        self.is_damaged = False
+        """Whether its disk changes what is on it: see `sim.damage`."""
+        self.is_etcd = False
+        self.refusal = ""
+        """Why the last start found no way to repair the files."""
+        self.settings = settings
         self.http: SimHttp | None = None
         self.on_boot: Callable[[Member], None] = lambda member: None
         self.on_failure: Callable[[Member, BaseException], None] = lambda member, error: None
@@ -73,7 +76,6 @@ class Member:
         self._system = system
         self._network = network
         self._clock = clock
-        self._settings = settings
 
     @property
     def alive(self) -> bool:
@@ -89,13 +91,37 @@ class Member:
         assert not self.alive, f"{self.name} runs already"
         self.starts += 1
         self.disk.failed = False
-        config = self._config()
+        config = self.config()
         process = Process(self._world, f"{self.name}.{self.starts}", self.disk, self._clock)
         self.process = process
         self.server, self.transport, self.methods = None, None, {}
         process.spawn(self._run(process, config))
 
-    def _config(self) -> ServerConfig:
+    @contextmanager
+    def tool(self) -> Iterator[Any]:
+        """Run the block as a program on this member's machine. Returns the class for paths."""
+        process = Process(self._world, f"{self.name}.tool", self.disk, self._clock)
+        with_loop(process, self._world)
+        try:
+            yield self._system.Path
+        finally:
+            without_loop(self._world)
+        process.end(power_cut=False)
+
+    def act_as_etcd(self) -> None:
+        """Respond with 404 on Kvorum's own paths from now on."""
+        self.is_etcd = True
+        self._serve_peers()
+
+    def _serve_peers(self) -> None:
+        assert self.server is not None
+        assert self.process is not None
+        routes = self.server.peer_routes()
+        if self.is_etcd:
+            routes = {path: one for path, one in routes.items() if not path.startswith("/kvorum/")}
+        self._network.sites[self.url] = Site(self.process, self.server.id, routes)
+
+    def config(self) -> ServerConfig:
         cluster = ",".join(f"{member.name}={member.url}" for member in self.initial)
         client = parse_urls(f"http://10.0.0.{self.number}:{CLIENT_PORT}")
         peer = parse_urls(self.url)
@@ -108,52 +134,61 @@ class Member:
             initial_advertise_peer_urls=peer,
             listen_client_urls=client,
             advertise_client_urls=client,
-            **self._settings,
+            **self.settings,
         )
 
     async def _run(self, process: Process, config: ServerConfig) -> None:
         try:
             self.http = SimHttp(self._network, process)
-            server = await self._opened(process, config, self.http)
-            self._network.sites[self.url] = Site(process, server.id, server.peer_routes())
-            self.server = server
+            await self._open_or_repair(config)
+            server = self.server
+            assert server is not None
+            self._serve_peers()
             server.failure.add_done_callback(lambda done: self.on_failure(self, done.result()))
             self.on_boot(self)
             server.sidecar.launch = SimSidecar(server, process, self._world.fork(process.name))
             server.sidecar.keep()
             server.start()
-            if self.rots:
-                server.tasks.spawn(become_voter(server, self.http))
             await server.ready.wait()
             self.methods = build_methods(server, HealthService())
         except Exception as error:
             self.on_failure(self, error)
 
-    async def _opened(self, process: Process, config: ServerConfig, http: SimHttp) -> Server:
-        """As `kvorum.embed.Member` does it."""
-        while True:
+    async def _open_or_repair(self, config: ServerConfig) -> None:
+        """Do what `kvorum.embed.Member` does. A member whose disk is sound must need no repair."""
+        assert self.http is not None
+        try:
+            await self._open(config)
+        except (DamagedDatabase, *LOST_LOG) as damage:
+            if not self.is_damaged:
+                raise
             try:
-                booted = await bootstrap(config, process.loop, http)
-                self.id = booted.cluster.local
-                telemetry = Telemetry()
-                server = Server(
-                    config,
-                    telemetry,
-                    booted,
-                    make_transport=partial(self._make_transport, telemetry),
-                    chance=process.random,
-                    unix_time=process.wall_time,
-                    http=http,
-                )
-                await server.check_promises(http)
-                assert self.transport is not None
-                self.transport.listen()
-                return server
-            except (DamagedDatabase, CorruptError, *LOST_LOG) as damage:
-                found = await recover(config, http, damage) if self.rots else None
-                if found is None:
-                    raise
-                config = found
+                await repair_and_open(config, self.http, self._open, damage)
+            except (DamagedDatabase, LostLog) as refusal:
+                self.refusal = str(refusal)
+                raise
+        self.refusal = ""
+
+    async def _open(self, config: ServerConfig) -> None:
+        process, http = self.process, self.http
+        assert process is not None
+        assert http is not None
+        booted = await bootstrap(config, process.loop, http)
+        self.id = booted.cluster.local
+        telemetry = Telemetry()
+        server = Server(
+            config,
+            telemetry,
+            booted,
+            make_transport=partial(self._make_transport, telemetry),
+            chance=process.random,
+            unix_time=process.wall_time,
+            http=http,
+        )
+        await server.check_log()
+        assert self.transport is not None
+        self.transport.listen()
+        self.server = server
 
     def _make_transport(self, telemetry: Telemetry, host: Host) -> Transport:
         assert self.process is not None

@@ -43,10 +43,35 @@ class Faults:
     """A message that no member has sent."""
     door: float = 0.0
     """Some members cannot begin a connection to some others, who can."""
-    rot: float = 0.0
+    damage: float = 0.0
     """A disk changes or loses what is on it."""
     foreign: float = 0.0
     """An entry of a kind that only members of etcd's log."""
+
+
+ORIGINS = ("new", "joined", "restored", "forced", "taken over", "purged")
+"""How the directories came to be. In ``joined``, the first member founds the cluster alone, as with
+``kvorum up``. A restore from an archive writes the same files as one from a snapshot."""
+DATABASE_DAMAGE = (
+    *("record", "record", "record", "record", "flipped row", "flipped table", "older page"),
+    *(f"{what} database" for what in ("missing", "empty", "older")),
+    *(f"{what} index" for what in ("missing", "empty", "older")),
+    *(f"{what} {file}" for what in ("missing", "flipped") for file in (".snap", "manifest")),
+)
+LOG_DAMAGE = ("flipped log", "missing log")
+SILENT_DAMAGE = ("truncated log", "older directory", "older directory")
+"""These can only be detected by a member that remembers what was lost."""
+
+
+@dataclass(slots=True)
+class DamageScenario:
+    """The circumstances in which a disk is damaged: see `sim.damage`."""
+
+    origin: str
+    role: str
+    kinds: list[str]
+    others: str
+    interruption: str
 
 
 @dataclass(slots=True)
@@ -66,6 +91,7 @@ class Plan:
     """Mean seconds between compactions; 0: none."""
     weather: Weather = field(default_factory=Weather)
     faults: Faults = field(default_factory=Faults)
+    damage: DamageScenario | None = None
     slow_disks: int = 0
     """Members whose disks are no good from the start to the end of the run."""
     sync_ms: int = 0
@@ -90,6 +116,7 @@ class Plan:
             "pre_vote": self.pre_vote,
             "max_snapshots": 3,
             "max_wals": 3,
+            "self_check_interval": 86400.0 if self.damage is None else 3.0,
         }
 
 
@@ -126,12 +153,17 @@ def draw(seed: int) -> Plan:
         if disks.random() < 0.6:
             plan.faults = Faults()  # who is started again has nothing left that waits for its disk
     decay = Random(f"decay {seed}")
-    if decay.random() < 0.1:
-        # The others stay alive, because a member can only join again if they are.
-        plan.members = max(plan.members, 3)
-        plan.faults = Faults(rot=decay.choice([0.3, 1.0]), partition=decay.choice([0.0, 0.5]))
+    if decay.random() < 0.25:
+        plan.damage = _damage(decay)
+        if plan.damage.kinds == ["record"]:
+            plan.keys = 60  # few keys are overwritten before their records reach the database
+        plan.members = 1 if plan.damage.role == "single" else max(plan.members, 3)
+        # Other faults could keep the members that remember a lost log from saying so.
+        is_silent = not set(SILENT_DAMAGE).isdisjoint(plan.damage.kinds)
+        partition = 0.0 if is_silent else decay.choice([0.0, 0.0, 1.0])
+        plan.faults = Faults(damage=decay.choice([0.3, 1.0]), partition=partition)
     doors = Random(f"doors {seed}")
-    if doors.random() < 0.3:
+    if doors.random() < 0.3 and plan.damage is None:
         plan.faults.door = doors.choice([1.0, 2.0])
     plan.clock_offset = random.choice([0.0, 0.5, 100.0])
     plan.clock_drift = random.choice([0.0, 0.001, 0.05])
@@ -143,6 +175,26 @@ def draw(seed: int) -> Plan:
     quick = [(50, 500)] if slow else [(50, 250), (50, 250), (50, 500)]
     plan.heartbeat_ms, plan.election_ms = random.choice([*quick, (100, 1000)])
     return plan
+
+
+def _damage(random: Random) -> DamageScenario:
+    role = random.choice(["leader", "leader", "follower", "learner", "single"])
+    others = random.choice(
+        ["healthy", "one down", "frozen", "damaged", "damaged, one down", "etcd"]
+    )
+    interruption = random.choice(["none", "victim", "helper"])
+    groups = [DATABASE_DAMAGE, DATABASE_DAMAGE, ("record",), LOG_DAMAGE, SILENT_DAMAGE]
+    kinds = random.choice(groups)
+    if role == "single":
+        others, interruption = "healthy", random.choice(["none", "victim"])
+        kinds = random.choice(groups[:-1])
+    elif kinds is SILENT_DAMAGE:
+        others, interruption = "healthy", random.choice(["none", "victim"])
+    elif others == "damaged, one down":
+        kinds = ("record",)  # neither of the two has a whole database that is intact
+    return DamageScenario(
+        random.choice(ORIGINS), role, random.sample(kinds, min(3, len(kinds))), others, interruption
+    )
 
 
 def _weather(random: Random) -> Weather:

@@ -17,11 +17,13 @@ from zlib import crc32
 
 from kvorum.common.log import shared
 from kvorum.common.pb import etcdserverpb as pb
+from kvorum.member.mvcc.integrity import check_store, damaged_records
 from kvorum.testing.watch_guarantees import Watch
 from sim import verdicts, words
 from sim.calls import Outcome
 from sim.clients import RETRY, TIMEOUT, Caller, Compactor, KVClient, Records
 from sim.cluster import Cluster
+from sim.damage import Damage, roles_known_to
 from sim.disk import PowerCut
 from sim.doors import Door
 from sim.leases import LeaseClient, judge
@@ -29,9 +31,9 @@ from sim.limits import TooLong, computing
 from sim.member import Member
 from sim.nemesis import Nemesis
 from sim.operators import Membership, Mover
+from sim.origins import set_up
 from sim.plan import Plan, draw
 from sim.process import Process
-from sim.rot import Rot
 from sim.substitute import simulated
 from sim.watchers import Watcher
 from sim.world import World, with_loop, without_loop
@@ -75,8 +77,9 @@ def run(
     """Run a seed. ``listen`` gets each line of the trace, ``prepare`` the run before it begins."""
     began = time.process_time()
     world = World(seed)
-    with _quiet(), _uncollected(), simulated(world) as system:
-        cluster = Cluster(world, system, plan or draw(seed))
+    plan = plan or draw(seed)
+    with _quiet(), _uncollected(), simulated(world, checks_index=bool(plan.damage)) as system:
+        cluster = Cluster(world, system, plan)
         if listen is not None:
             cluster.listen = listen
         this = Run(cluster)
@@ -118,7 +121,7 @@ class Run:
         self.mover = Mover(self._caller("mover"), plan.faults.transfer)
         self.operator = Membership(self._caller("operator"), plan.faults.membership)
         self.nemesis = Nemesis(cluster, plan)
-        self.rot = Rot(cluster, plan.faults.rot, network_is_well=not plan.faults.partition)
+        self.damage = Damage(cluster, plan.damage, plan.faults.damage) if plan.damage else None
 
     def _caller(self, name: str) -> Caller:
         return Caller(self.cluster, self.records, name, self.world.fork(name))
@@ -162,7 +165,7 @@ class Run:
     def _live(self) -> None:
         """Clients and faults."""
         plan, world = self.plan, self.world
-        self.cluster.begin()
+        set_up(self.cluster)
         world.run_until(15.0, lambda: bool(self.cluster.serving()) or self._is_wrong())
         actors: list[Actor] = [*self.clients, *self.watchers, *self.leases]
         for actor in actors:
@@ -174,17 +177,45 @@ class Run:
         if plan.faults.membership and plan.members > 1:
             self.operator.start()
         self.nemesis.start()
-        if plan.faults.rot:
-            self.rot.start()
+        if self.damage is not None and not self.wrong:
+            self.damage.start()
+        if plan.damage is not None and plan.damage.origin == "purged":
+            self._purge_logs()
         world.run_until(world.now + plan.duration, self._is_wrong)
 
+    def _purge_logs(self) -> None:
+        """Keep only the newest segment, and much more often than members do by themselves."""
+        for member in self.cluster.serving():
+            assert member.server is not None
+            self.world.after(
+                0.0, member.server.upkeep.snapshots.purge, 1, 1, process=member.process
+            )
+        self.world.after(0.5, self._purge_logs)
+
     # The end
+
+    def _has_refused(self) -> bool:
+        """Whether a single member has lost data that no other member can replace. It must not
+        serve, so the run can only be judged up to here."""
+        members = self.cluster.members
+        return len(members) == 1 and (
+            bool(members[0].refusal) or self._has_lost_records(members[0])
+        )
+
+    def _has_lost_records(self, member: Member) -> bool:
+        return (
+            member.serves
+            and member.server is not None
+            and bool(member.server.state.records.damaged)
+        )
 
     def _heal(self) -> None:
         """No more faults: all members are started, everybody hears everybody."""
         self.nemesis.stopped = self.operator.stopped = self.mover.stopped = True
-        self.compactor.stopped = self.rot.stopped = True
-        cluster, world = self.cluster, self.world
+        self.compactor.stopped = True
+        if self.damage is not None:
+            self.damage.stopped = True
+        cluster = self.cluster
         cluster.trace("healing")
         cluster.network.heal()
         cluster.network.weather.loss = cluster.network.weather.repeats = 0.0
@@ -195,8 +226,10 @@ class Run:
             if member.alive and member.process is not None:
                 member.process.resume()
             cluster.restart(member)
-        self._wait(self._is_healed)
-        if not self._is_healed():
+        self._wait(lambda: self._has_refused() or (self._is_healed() and self._is_repaired()))
+        if self._has_refused():
+            return
+        if not self._is_healed() or not self._is_repaired():
             self._complain(f"no recovery {HEALING} s after all has healed: {self._where()}")
         self._check_lag()
         self._shut_one_in()
@@ -212,12 +245,6 @@ class Run:
         self._wait(self._is_calm)
         if not self._is_calm():
             self._complain(f"no calm {HEALING} s after the last request: {self._where()}")
-        for member in cluster.members:
-            if member.rots and member.server is not None:
-                # What nobody has read yet is still damaged.
-                read = partial(member.server.state.backend.range, "key", b"", None)
-                world.after(0.0, read, process=member.process)
-                self._wait(lambda: False, 1.0)
 
     def _check_lag(self) -> None:
         """Nobody is far behind, though the clients go on."""
@@ -296,6 +323,16 @@ class Run:
         members = leader.server.state.cluster.members
         return len(cluster.serving()) == len(members) == len(cluster.members)
 
+    def _is_repaired(self) -> bool:
+        """Whether scrubs have found all damage that no client has read."""
+        for member in self.cluster.members:
+            if member.is_damaged:
+                assert member.server is not None
+                backend = member.server.state.backend
+                if member.server.failure.done() or any(damaged_records(backend)):
+                    return False
+        return True
+
     def _retire_removed(self) -> None:
         for member in list(self.cluster.members):
             if member.id is not None and self.cluster.ledger.is_removed(member):
@@ -361,14 +398,14 @@ class Run:
         if not self.wrong:
             self.cluster.ledger.complain(text)
 
-    def _scrub(self, member: Member) -> None:
-        """Let a member read all its records, as its periodic check would. Only its own process can
-        repair a damaged record that no client has read."""
+    def _check_store(self, member: Member) -> None:
+        """Check that a member's index matches its records."""
         assert member.process is not None
         assert member.server is not None
         with_loop(member.process, self.world)
         try:
-            member.server.state.backend.range("key", b"", None)
+            for _ in check_store(member.server.state.store):
+                pass
         finally:
             without_loop(self.world)
 
@@ -379,8 +416,14 @@ class Run:
         watches = [watch for watcher in self.watchers for watch in watcher.watches]
         holds = [hold for client in self.leases for hold in client.holds]
         happened = verdicts.what_happened(book.records)
+        if self._has_refused():
+            for finding in verdicts.linearizability(self.records.operations, watches, happened):
+                cluster.ledger.complain(finding)
+            return
         for member in members:
-            self._scrub(member)
+            self._check_store(member)
+        if self.damage is not None and (roles := roles_known_to(members[0])) != self.damage.roles:
+            cluster.ledger.complain(f"the roles were {self.damage.roles}, and are now {roles}")
         findings = [
             *verdicts.has_all(members, self.records.acknowledged),
             *verdicts.equal_states(members),

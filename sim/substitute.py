@@ -25,14 +25,14 @@ import lmdb
 
 from kvorum.common import threads
 from kvorum.member.api.rpc import watch
-from kvorum.member.backend import check, image, worker
-from kvorum.member.bootstrap import rescue
+from kvorum.member.backend import check, image, pages, worker
 from kvorum.member.mvcc import indexer, stored
 from kvorum.member.server import reactions
 from kvorum.member.server.consensus import raftnode
 from kvorum.member.server.disk import diskthread, kernelsync
 from kvorum.member.server.kv import ranges, txn
-from kvorum.member.server.upkeep import indexing, mending
+from kvorum.member.server.repair import replace_db, scrubber, startup_check
+from kvorum.member.server.upkeep import indexing
 from kvorum.member.wal import encoder, log
 from kvorum.member.wal.log import WAL
 from sim import http as sim_http
@@ -65,8 +65,9 @@ _REAL: Final = (
 
 
 @contextmanager
-def simulated(world: World) -> Iterator[System]:
-    """All of Kvorum runs on ``world`` meanwhile. One at a time."""
+def simulated(world: World, *, checks_index: bool = False) -> Iterator[System]:
+    """All of Kvorum runs on ``world`` meanwhile. One at a time. ``checks_index`` lets starting
+    members check their index."""
     system = System(world)
     stand_ins = _stand_ins(world, system)
     undo: list[tuple[dict[str, Any], str, Any]] = []
@@ -89,6 +90,9 @@ def simulated(world: World) -> Iterator[System]:
             (txn, "MANY", MANY),
             (indexing, "WRITE_AT", WRITE_AT),
             (indexing, "has_interpreter", lambda: False),
+            (scrubber, "has_interpreter", lambda: False),
+            # Otherwise, this check would hide bugs that leave a wrong index behind.
+            (startup_check, "SMALL_FILE_ROWS", check.SMALL_FILE_ROWS if checks_index else -1),
             (indexer, "MADE_AT_ONCE", 2 * WRITE_AT),
             (reactions, "MAX_WAITING", 2 * WRITE_AT),
             (stored, "PART", WRITE_AT // 4),
@@ -97,8 +101,9 @@ def simulated(world: World) -> Iterator[System]:
             undo.append((vars(module), name, vars(module)[name]))
             vars(module)[name] = value
         modules: dict[str, Any] = sys.modules
-        undo.append((modules, "shutil", shutil))  # a repair of the log imports it when needed
-        modules["shutil"] = system.shutil
+        # These are imported inside of functions.
+        undo += [(modules, "shutil", shutil), (modules, "fcntl", fcntl)]
+        modules["shutil"], modules["fcntl"] = system.shutil, system.fcntl
         yield system
     finally:
         for defaults in segment_sizes:
@@ -131,11 +136,12 @@ def _stand_ins(world: World, system: System) -> dict[int, tuple[object, object]]
         (worker.Worker, _workers(world)),
         (image.Image, sim_image.Image),
         (image.is_image, sim_image.is_image),
-        (check.is_sound, lambda path: True),
+        (check._check_pages, lambda path: None),
+        (pages.count_rows, lambda path: 0),
+        (pages.check_headers, lambda path, limits: None),
         (image.image_value, sim_image.image_value),
         (image.image_size, lambda path: 0),
-        (mending.fetch_copy, sim_http.fetch_copy),
-        (rescue._download, sim_http.download),
+        (replace_db._download, sim_http.download),
     ]
     return {id(real): (real, stand_in) for real, stand_in in pairs}
 

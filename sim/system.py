@@ -128,7 +128,7 @@ class Os:
     def __init__(self, system: System) -> None:
         self._system = system
         pure = {name: getattr(os.path, name) for name in _PURE}
-        self.path = SimpleNamespace(exists=self._exists, **pure)
+        self.path = SimpleNamespace(exists=self._exists, ismount=lambda path: False, **pure)
         self._random = Random(0)
 
     def urandom(self, size: int) -> bytes:
@@ -254,6 +254,9 @@ class SimFile:
 
     def flush(self) -> None:
         """Nothing is held back."""
+
+    def tell(self) -> int:
+        return self._system.description(self._fd).position
 
     def seek(self, position: int, whence: int = 0) -> int:
         return self._system.os.lseek(self._fd, position, whence)

@@ -51,6 +51,7 @@ class FakeServer:
     waiting: dict[int, object] = field(default_factory=dict)
     failed = slow = views = 0
     defragmenting = False
+    repair = SimpleNamespace(refusal=None)
     limit = 1 << 31
 
     def __post_init__(self) -> None:

@@ -33,6 +33,8 @@ LIBRARY_FAMILIES = {
 }
 OWN_AT_START = {
     "kvorum_damaged_records_repaired_total",
+    "kvorum_members_agreed_timestamp_seconds",
+    "kvorum_scrub_timestamp_seconds",
     "kvorum_disk_free_bytes",
     "kvorum_server_failures_total",
 }

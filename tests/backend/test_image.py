@@ -11,7 +11,7 @@ from support.databases import run
 from kvorum.member.backend import Backend, Bucket, CorruptError, ViewLostError
 from kvorum.member.backend.database import Database
 from kvorum.member.backend.image import Image, image_value, is_image
-from kvorum.member.backend.sums import loaded, not_a_record
+from kvorum.member.backend.sums import corrupt_row, loaded
 
 RECORDS = {i.to_bytes(8, "big") + b"_" + bytes(8): b"%d" % i * 300 for i in range(3000)}
 
@@ -36,7 +36,7 @@ def content(path: Path) -> dict[str, dict[bytes, bytes]]:
     try:
         with database.env.begin() as txn:
             return {
-                bucket.value: dict(loaded(txn.cursor(database.dbs[bucket]), not_a_record))
+                bucket.value: dict(loaded(txn.cursor(database.dbs[bucket]), corrupt_row))
                 for bucket in Bucket
             }
     finally:

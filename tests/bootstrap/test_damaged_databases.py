@@ -8,12 +8,11 @@ from pathlib import Path
 
 import pytest
 from support.embedded import config_of, member_on, story
-from support.member import Member, MemberExited, MemberFactory
+from support.member import Member, MemberFactory
 from support.rpc import COMPACT, PUT, RANGE, Client
 
 from kvorum.embed import Member as EmbeddedMember
 from kvorum.member.backend import FILE_NAME, Backend
-from kvorum.member.bootstrap import rescue
 from kvorum.member.mvcc.revision import rev_key
 from kvorum.member.server.errors import DamagedDatabase
 
@@ -58,15 +57,12 @@ def test_a_record_that_makes_no_sense(member: Member) -> None:
 
 
 def test_pages_that_are_no_more(member: Member) -> None:
-    """LMDB may end the process when it meets them; the next start then finds them."""
+    """LMDB would end the process if it met them."""
     content = bytearray(member.database().read_bytes())
     middle = len(content) // PAGE // 3 * PAGE
     content[middle : middle + 10 * PAGE] = bytes(10 * PAGE)
     member.database().write_bytes(content)
-    try:
-        recovers(member)
-    except MemberExited:
-        recovers(member)
+    recovers(member)
 
 
 def test_the_first_page_that_is_read(member: Member) -> None:
@@ -81,19 +77,17 @@ def test_the_first_page_that_is_read(member: Member) -> None:
 
 
 @story
-async def test_nothing_is_left_to_build_it_from(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_nothing_is_left_to_build_it_from(tmp_path: Path) -> None:
     """The message names the file and the ways out."""
     config = config_of(tmp_path)
     async with member_on(config) as (_, client):
         await client.put(b"k")
     path = Path(config.snap_dir) / FILE_NAME
     path.write_bytes(bytes(path.stat().st_size))
-    monkeypatch.setattr(rescue, "_rebuild", lambda *_: False)
+    (path.parent.parent / "manifest").unlink()  # so the log is not known to be complete
     with pytest.raises(DamagedDatabase) as caught:
         await EmbeddedMember(config).start()
-    for part in (str(path), "remove this member", "restore a backup", "kvorumutl verify"):
+    for part in (str(path), "restore a backup", "kvorumutl snapshot restore BACKUP"):
         assert part in str(caught.value)
 
 
@@ -120,6 +114,6 @@ def test_after_a_crash_the_index_is_checked(member: Member) -> None:
     member.start()
     told = {str(entry["msg"]): entry for entry in member.log_entries()}
     assert "Bus error" in str(told["the previous run crashed"]["report"])
-    assert "the index is damaged and will be rebuilt" in told
+    assert "the index will be rebuilt" in told
     with Client(member.endpoint).wait_connected() as client:
         assert client.call(RANGE, key=b"secret7").count == 1

@@ -159,6 +159,7 @@ def test_others_may_look_at_the_data(
 def test_cut_off_before_there_was_a_log(config: ServerConfig) -> None:
     begin(config, entries=1, applied=0)
     shutil.rmtree(wal_dir(config))
+    Path(config.member_dir, "manifest").unlink()  # it is written after the log
     with booting(config) as booted:
         assert booted.cluster.local == ME
         assert booted.storage.last_index() == 1
@@ -306,7 +307,7 @@ def test_a_database_without_its_log(config: ServerConfig) -> None:
 def test_a_lost_database_is_made_again_from_a_whole_log(config: ServerConfig) -> None:
     begin(config, snapshot=15)
     for path in snap_dir(config).glob("kvorum.mdb*"):
-        path.unlink()
+        path.write_bytes(b"")
     with booting(config) as booted:
         assert (booted.applied, booted.snapshot_index) == (0, 0)
         assert (booted.storage.first_index(), booted.storage.last_index()) == (1, 20)
@@ -317,11 +318,11 @@ def test_a_lost_database_is_made_again_from_a_whole_log(config: ServerConfig) ->
 def test_a_lost_database_whose_log_was_purged(config: ServerConfig) -> None:
     begin(config, snapshot=15)
     for path in snap_dir(config).glob("kvorum.mdb*"):
-        path.unlink()
+        path.write_bytes(b"")
     (segment,) = wal_dir(config).glob("*.wal")
     segment.rename(segment.with_name("0000000000000001-000000000000000c.wal"))
     text = refusal(config, BadDataDirectory)
-    assert "there is no database, and it cannot be rebuilt from the log" in text
+    assert "is empty, and cannot be rebuilt from the log" in text
     assert "the oldest one starts at 12" in text
 
 
@@ -345,7 +346,7 @@ def test_a_database_that_is_older_than_the_snapshot(config: ServerConfig) -> Non
     with booting(config) as booted:
         write_snapshot(booted, 15)
     text = refusal(config, BadDataDirectory)
-    assert text.startswith("the database ends at entry 12, before the snapshot at entry 15")
+    assert text.endswith("kvorum.mdb ends at entry 12, before the snapshot at entry 15")
 
 
 def test_a_damaged_log(config: ServerConfig) -> None:

@@ -88,14 +88,14 @@ def test_one_of_another_snapshot_is_not_taken(tmp_path: Path) -> None:
     config = behind(tmp_path)
     received(config, 14)
     text = refusal(config, BadDataDirectory)
-    assert text.startswith("the database ends at entry 12, before the snapshot at entry 15")
+    assert text.endswith("kvorum.mdb ends at entry 12, before the snapshot at entry 15")
 
 
 def test_one_that_holds_less_than_its_name_says(tmp_path: Path) -> None:
     """It is kept, so that the member says the same at each start."""
     config = behind(tmp_path)
     path = received(config, 15, applied=13)
-    assert "the database ends at entry 13, before" in refusal(config, BadDataDirectory)
+    assert "kvorum.mdb ends at entry 13, before" in refusal(config, BadDataDirectory)
     assert path.exists()
 
 
@@ -120,6 +120,5 @@ def test_a_lost_database_behind_a_received_snapshot(tmp_path: Path) -> None:
         beyond = Entry(Term(1), Index(51), EntryType.NORMAL, b"")
         booted.wal.write(booted.wal.encode(None, [beyond]))
     for path in snap_dir(config).glob("kvorum.mdb*"):
-        path.unlink()
-    text = refusal(config, BadDataDirectory)
-    assert text.startswith("there is no database, and it cannot be rebuilt from the log")
+        path.write_bytes(b"")
+    assert "is empty, and cannot be rebuilt from the log" in refusal(config, BadDataDirectory)

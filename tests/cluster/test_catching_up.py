@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 import sys
 from collections.abc import AsyncIterator, Callable
@@ -26,7 +27,6 @@ from kvorum.member.server.consensus import raftnode
 from kvorum.member.server.disk import logwriter
 from kvorum.member.server.snapshots import index_aside, install, sending
 from kvorum.member.server.snapshots.install import SnapshotInstaller
-from kvorum.member.server.upkeep.mending import PATH as RECORDS
 from kvorum.member.snap.errors import SnapError
 
 
@@ -288,9 +288,10 @@ async def test_a_member_that_is_behind_has_no_copy_of_a_new_record(tmp_path: Pat
         state = leader.server.state
         newest = state.backend.last_revision()
         assert newest is not None
-        wanted = HttpRequest("GET", RECORDS + newest.hex(), "", [], b"", "1.1")
-        assert state.mending.answer(wanted).status == 200
-        assert away.server.state.mending.answer(wanted).status == 503
+        wanted = HttpRequest("POST", "", "", [], json.dumps([newest.hex()]).encode(), "1.1")
+        has, lacks = (one.server.state.records.handle(wanted).body for one in (leader, away))
+        assert list(json.loads(has)["records"]) == [newest.hex()]
+        assert json.loads(lacks) == {"records": {}, "absent": [], "behind": True}
 
 
 def received(node: Node) -> list[Path]:

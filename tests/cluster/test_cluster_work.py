@@ -16,6 +16,7 @@ from kvorum.common.types import LeaseID
 from kvorum.member.membership import changes, quorum
 from kvorum.member.server.cluster import cluster_work
 from kvorum.member.server.consensus.proposer import Ignored
+from kvorum.member.server.errors import LostLog
 
 LEASE = LeaseID(7)
 
@@ -169,16 +170,11 @@ async def test_a_learner_that_is_down_or_has_lost_its_data_is_not_promoted(
         await cluster.until("it to be missed", lambda: not progress()[identity].recent_active)
         if wiped:
             shutil.rmtree(learner.config.data_dir)
-            await learner.start()
-            for number in range(20):
-                await leader.put(f"k{number}")
-        try:
+            with pytest.raises(LostLog, match="has run before"):
+                await learner.start()
+        with pytest.raises(errors.LearnerNotReady):
             await leader.server.cluster_work.members.promote(identity)
-        except errors.LearnerNotReady:
-            assert leader.server.state.cluster.learners()
-        else:
-            assert wiped, "it is down"
-            assert learner.peek("k") == "v", "it has not got its data again"
+        assert leader.server.state.cluster.learners()
 
 
 @pytest.mark.usefixtures("quickly_steady")

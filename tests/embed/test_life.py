@@ -95,10 +95,12 @@ async def test_a_damaged_index_ends_a_member_once(tmp_path: Path) -> None:
             await client.put(b"key")
             revision = await client.put(b"key")
             await client.call(COMPACT, revision=revision, physical=True)  # the index is written
-        data = index.read_bytes()
-        assert b"key" + bytes(6) in data
-        index.write_bytes(data.replace(b"key" + bytes(6), b"key" + bytes(5) + b"\1"))
         async with member_on(config) as (member, client):
+            data = index.read_bytes()
+            assert b"key" + bytes(6) in data
+            # A start would check such a small index, so it is damaged while the member runs.
+            with index.open("r+b") as file:
+                file.write(data.replace(b"key" + bytes(6), b"key" + bytes(5) + b"\1"))
             assert (await client.error(rpc, key=b"key"))[0] is not Code.OK
             failure = await member.wait_fatal()
             assert isinstance(failure, DamagedFile)

@@ -40,6 +40,7 @@ from kvorum.common import errors
 from kvorum.common.config import ServerConfig
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.embed import Member
+from kvorum.member.server.errors import DamagedDatabase
 from kvorum.member.wal.errors import SegmentLocked
 
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -197,14 +198,11 @@ def remove(folder: Path, pattern: str) -> int:
 
 
 @story
-async def test_without_its_database(taken: ServerConfig, left: Left) -> None:
-    """The log is whole, from its first entry on, snapshots or not: all of it is applied again."""
+async def test_without_its_database(taken: ServerConfig) -> None:
+    """The log starts at entry 1, but so does that of a member that was restored from a backup."""
     assert remove(snap(taken), "db") == 1
-    async with member_on(taken) as (_, client):
-        await check(client, left)
-        assert await client.put(b"new") == left.revision + 1
-    async with member_on(taken) as (_, client):
-        assert (await client.call(RANGE, key=b"new")).kvs[0].mod_revision == left.revision + 1
+    with pytest.raises(DamagedDatabase, match=r"is missing.*restore a backup"):
+        await Member(taken).start()
 
 
 @story

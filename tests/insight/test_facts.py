@@ -11,10 +11,12 @@ from kvorum.common.pb import insightpb as pb
 ONE, TWO, THREE = (member(name) for name in ("n1", "n2", "n3"))
 Question = pb.Fact.Question
 
+OPTIONAL = (Question.BACKUP, Question.DATA)
+
 
 def answer(question: int, *members: pb.MemberReport, **more: Any) -> tuple[str, str, int]:
     facts = {fact.question: fact for fact in look(*members, **more).facts}
-    assert list(facts) == [one for one in Question.values() if one != Question.BACKUP]
+    assert list(facts) == [one for one in Question.values() if one not in OPTIONAL]
     fact = facts[question]  # type: ignore[index]
     return plain(fact.answer), plain(fact.detail), fact.severity
 

@@ -287,16 +287,12 @@ def test_a_large_database_is_read_in_parts(folder: Path, monkeypatch: pytest.Mon
 
 
 def test_a_record_that_is_gone_is_noticed(folder: Path) -> None:
-    """The index is wrong, and the next start makes it anew."""
+    """The index may be right, so the database counts as damaged."""
     store = opened(folder)
     write(store)
     store.backend.delete_revisions([store.index.range(*ALL)[0]])
-    with pytest.raises(BackendError, match="has no revision"):
+    with pytest.raises(BackendError, match=r"is damaged: .* has no record"):
         store.record(store.index.range(*ALL)[0])
-    store.backend.close()
-    assert not (folder / "index.mdb").exists()
-    store = opened(folder)
-    assert len(store.range_kvs(*ALL).kvs) == len(store.index)
     store.backend.close()
 
 

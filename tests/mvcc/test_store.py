@@ -60,9 +60,9 @@ def test_a_revision_that_is_missing_from_the_backend_is_an_error(store: Store) -
     store.put(b"a", b"", NO_LEASE)
     store.put(b"b", b"", NO_LEASE)
     store.backend.delete_revisions([rev_key(2)])
-    with pytest.raises(BackendError, match="has no revision 00000000000000025f"):
+    with pytest.raises(BackendError, match=r"00000000000000025f.* has no record"):
         store.range_kvs(b"a", b"")
-    with pytest.raises(BackendError, match="has no revision 00000000000000025f"):
+    with pytest.raises(BackendError, match=r"00000000000000025f.* has no record"):
         store.range_kvs(b"a", b"z")
 
 
@@ -109,14 +109,14 @@ class TestRestore:
         assert store.put(b"a", b"", NO_LEASE) == 1001
 
     def test_a_key_first_seen_deleted_begins_anew(self, backend: Backend) -> None:
-        backend.put("key", tombstone_key(5), encode_tombstone(b"a"))
-        backend.put("key", rev_key(7), encode(b"a", 7, 7, 1, b"", 0))
-        backend.put("key", rev_key(8), encode(b"a", 7, 8, 2, b"", 0))
+        backend.put("key", tombstone_key(2), encode_tombstone(b"a"))
+        backend.put("key", rev_key(3), encode(b"a", 3, 3, 1, b"", 0))
+        backend.put("key", rev_key(4), encode(b"a", 3, 4, 2, b"", 0))
         store = self.restored(backend)
-        assert store.range_kvs(b"a", b"", rev=6).kvs == []
+        assert store.range_kvs(b"a", b"", rev=2).kvs == []
         assert store.count(b"a", b"").count == 1
         store.put(b"a", b"", NO_LEASE)
-        assert store.get(b"a") == encode(b"a", 7, 9, 3, b"", 0)
+        assert store.get(b"a") == encode(b"a", 3, 5, 3, b"", 0)
 
     def test_a_second_tombstone_in_a_row_is_ignored_and_compacted(self, backend: Backend) -> None:
         backend.put("key", rev_key(2), encode(b"a", 2, 2, 1, b"", 0))

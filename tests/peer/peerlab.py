@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Self
@@ -88,6 +88,9 @@ class FakeHost:
 
     def is_removed(self, member: int) -> bool:
         return member in self.removed
+
+    def report_unknown_member(self, urls: Sequence[str]) -> None:
+        pass
 
     def report_unreachable(self, member: int) -> None:
         self.unreachable.append(member)

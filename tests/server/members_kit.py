@@ -97,7 +97,7 @@ class FakeHttp:
 class FakeRaft:
     def __init__(self) -> None:
         self.leader = ME
-        self.handing_over = False
+        self.handing_over = self.apply_hangs = False
         self.committed = Index(0)
         self.match: dict[MemberID, int] = {}
         self.silent: set[MemberID] = set()

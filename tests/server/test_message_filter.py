@@ -8,11 +8,10 @@ from server.test_intake import LEADER, ME, OTHER, Bench
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb.wire import delimited, varint
 from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.raft.errors import InvariantViolation
 from kvorum.member.raft.types import Entry, Message, MsgType
 from kvorum.member.server.consensus import message_filter as module
 from kvorum.member.server.consensus.request import encode_request
-from kvorum.member.server.errors import CannotApply
+from kvorum.member.server.errors import CannotApply, LostLog
 
 PATIENCE = 10
 """Ticks of an election time-out."""
@@ -66,7 +65,7 @@ def test_a_member_that_lost_its_log_hears_of_it() -> None:
     """Its leader knows what it had, and says so with each heartbeat. Appends, which do not tell,
     come between."""
     bench = follower()
-    with pytest.raises(InvariantViolation, match="truncated, or lost"):
+    with pytest.raises(LostLog, match="acknowledgement of entry 9"):
         hear_often(bench, heartbeat(commit=9), append(b"x", at=30))
     assert refused(bench) == PATIENCE
 

@@ -124,7 +124,7 @@ def test_a_restore_that_was_killed_can_be_repeated(utl: Kvorumutl) -> None:
     script = (
         "import os, signal\n"
         "from kvorum.commands.tools.utl import main, restore\n"
-        "restore._write_log = lambda *args: os.kill(os.getpid(), signal.SIGKILL)\n"
+        "restore.write_log = lambda *args: os.kill(os.getpid(), signal.SIGKILL)\n"
         "main.program.main(main.TOOL)\n"
     )
     command = [sys.executable, "-c", script, *RESTORE]

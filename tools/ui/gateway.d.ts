@@ -624,7 +624,7 @@ interface EventsResponse {
 }
 
 interface Fact {
-  question?: "WRITES" | "FAILURES" | "SPACE" | "BACKUP" | "CERTIFICATES";
+  question?: "WRITES" | "FAILURES" | "SPACE" | "BACKUP" | "CERTIFICATES" | "DATA";
   severity?: "SOUND" | "LATER" | "WARNING" | "FAILING" | "UNKNOWN";
   answer?: string;
   detail?: string;
@@ -686,6 +686,17 @@ interface HeldResponse {
   leases?: (HeldLease)[];
   all_leases?: string;
   locks?: (HeldLock)[];
+}
+
+interface Integrity {
+  agreed?: string;
+  scrubbed?: string;
+  outliers?: (string)[];
+  disputed?: boolean;
+  damaged?: number;
+  blocked?: boolean;
+  last_fault?: "NONE" | "DAMAGED_DATABASE" | "DIVERGED" | "LOST_LOG";
+  last_repair?: string;
 }
 
 interface KeyVersion {
@@ -790,6 +801,7 @@ interface MemberReport {
   launch?: Launch;
   peer_urls?: (string)[];
   compacted?: string;
+  integrity?: Integrity;
 }
 
 interface MembersRequest {

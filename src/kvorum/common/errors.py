@@ -289,7 +289,22 @@ class Corrupt(EtcdError, code=Code.DATA_LOSS, message="etcdserver: corrupt clust
 class DamagedRecord(
     EtcdError,
     code=Code.DATA_LOSS,
-    message="kvorum: a value on this member's disk is damaged, and no other member has it",
+    message="kvorum: a value on this member's disk is damaged, and no other member has sent a copy",
+): ...
+
+
+class DamagedResponse(
+    EtcdError,
+    code=Code.DATA_LOSS,
+    message="kvorum: the request was applied, but a value for its response is damaged on this"
+    " member's disk",
+): ...
+
+
+class Repairing(
+    EtcdError,
+    code=Code.UNAVAILABLE,
+    message="kvorum: this member is waiting for a copy of a damaged value",
 ): ...
 
 

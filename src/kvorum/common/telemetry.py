@@ -288,6 +288,16 @@ class ServerMetrics:
             "kvorum_damaged_records_repaired_total",
             "Damaged records replaced with copies from other members.",
         )
+        self.agreed = r.gauge(
+            "kvorum_members_agreed_timestamp_seconds",
+            "When this member last had the same data as a majority, and no member differed, as a"
+            " Unix time.",
+        )
+        self.scrubbed = r.gauge(
+            "kvorum_scrub_timestamp_seconds",
+            "When this member last checked its whole database without finding a fault, as a Unix"
+            " time.",
+        )
         self.certificate_ends = r.gauges(
             "kvorum_certificate_expiry_timestamp_seconds",
             "When a certificate in use expires, as a Unix time.",

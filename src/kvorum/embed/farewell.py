@@ -25,7 +25,7 @@ from kvorum.common.directories import sync_file
 from kvorum.common.failures import brief
 from kvorum.common.net.dialer import Dialer
 from kvorum.member.api.security import Security
-from kvorum.member.backend import BackendError, CorruptError, DamagedFile
+from kvorum.member.backend import BackendError, CorruptError, CorruptRecord, DamagedFile
 from kvorum.member.ipc.lastwords import FILE, PATH, LastWords, Speaker, encode_file, read_file
 from kvorum.member.membership import RaftCluster
 from kvorum.member.peer.handshake import CLUSTER_ID
@@ -186,7 +186,7 @@ def _classify(error: BaseException, config: ServerConfig) -> tuple[str, str]:
 
     if has(_FULL):
         return "DISK_FULL", directory
-    if isinstance(error, (DamagedDatabase, CorruptError, DamagedFile, *LOST_LOG)):
+    if isinstance(error, (DamagedDatabase, CorruptError, CorruptRecord, DamagedFile, *LOST_LOG)):
         return "DAMAGED", absolute(config.data_dir)
     with suppress(OSError):
         if isinstance(error, WALError | BackendError) and (

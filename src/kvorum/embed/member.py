@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack, closing
-from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
 from kvorum.common.config import ServerConfig
@@ -32,13 +31,14 @@ from kvorum.member.api.rpc.interceptors import Interceptors
 from kvorum.member.api.rpc.services import build_methods
 from kvorum.member.api.security import Security
 from kvorum.member.api.sizes import client_limits
-from kvorum.member.backend import BackendError, CorruptError
+from kvorum.member.backend import BackendError
 from kvorum.member.backend.errors import LockedError
 from kvorum.member.backend.mapping import lock_memory
 from kvorum.member.bootstrap.start import bootstrap
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.booted import JOINING_AGAIN, Booted
+from kvorum.member.server.booted import Booted
 from kvorum.member.server.errors import LOST_LOG, DamagedDatabase
+from kvorum.member.server.repair.manifest import fault_of
 from kvorum.member.server.server import Server
 from kvorum.member.server.upkeep.defragment import defragment
 from kvorum.member.wal.errors import WALError
@@ -47,8 +47,8 @@ if TYPE_CHECKING:
     from kvorum.common.net.tls.acceptor import Acceptor
     from kvorum.member.api.rpc.tracing import Tracing
 
-RECOVERIES: Final = 3
-"""How many damaged files a start replaces before it gives up."""
+START_ATTEMPTS: Final = 3
+"""How often a start begins again because the member has found damage while it was catching up."""
 _INTERRUPTS: Final = (KeyboardInterrupt, SystemExit)
 
 lg = get_logger()
@@ -71,6 +71,10 @@ class Member:
         self.keeps_sidecar = bool(config.backup_to)
         """Whether the sidecar process is started together with the member, and not when something
         needs it."""
+        self._reset()
+
+    def _reset(self) -> None:
+        config = self.config
         self._bound: dict[str, Bound] = {}
         """The addresses that were bound, by setting."""
         self.telemetry = Telemetry(extensive=config.metrics == "extensive")
@@ -156,6 +160,17 @@ class Member:
         Raises ConfigError, StartError, WALError or BackendError if the member cannot run.
         Everything is closed again in that case.
         """
+        for _ in range(START_ATTEMPTS - 1):
+            try:
+                return await self._start()
+            except Exception as error:
+                if error is not self.failure or not fault_of(error):
+                    raise
+                lg.warn("starting again to replace a damaged file", error=str(error))
+                self._reset()
+        return await self._start()
+
+    async def _start(self) -> None:
         try:
             refuse_green_threads()
             configure_log(self.config)
@@ -246,18 +261,17 @@ class Member:
         members."""
         http = self._http
         assert http is not None
-        for _ in range(RECOVERIES):
-            try:
-                return await self._open(http, peers, acceptor)
-            except (DamagedDatabase, CorruptError, *LOST_LOG) as damage:
-                from kvorum.member.bootstrap.recovery import recover
 
-                lg.warn("a file is damaged", error=str(damage))
-                config = await recover(self.config, http, damage)
-                if config is None:
-                    raise
-                self.config = config
-        return await self._open(http, peers, acceptor)
+        async def open_with(config: ServerConfig) -> None:
+            self.config = config
+            await self._open(http, peers, acceptor)
+
+        try:
+            await open_with(self.config)
+        except (DamagedDatabase, *LOST_LOG) as damage:
+            from kvorum.member.server.repair.startup import repair_and_open
+
+            await repair_and_open(self.config, http, open_with, damage)
 
     async def _open(self, http: HttpClient, peers: Bound, acceptor: Acceptor | None) -> None:
         before = self._server
@@ -287,7 +301,7 @@ class Member:
         self._server = Server(
             self.config, self.telemetry, booted, make_transport=peering.connect, http=http
         )
-        await self._server.check_promises(http)
+        await self._server.check_log()
         if self.is_one_process:
             from kvorum.sidecar.inline import Inline
 
@@ -300,10 +314,6 @@ class Member:
         self._server.start()
         self._presence = presence.Presence(self.config)
         self._server.tasks.spawn(self._watch_files(self._presence))
-        if (Path(self.config.data_dir) / JOINING_AGAIN).exists():
-            from kvorum.member.bootstrap.rejoin import become_voter
-
-            self._server.tasks.spawn(become_voter(self._server, http))
 
     async def _watch_files(self, files: presence.Presence) -> None:
         # The check runs in a thread, because it blocks if the disk hangs.

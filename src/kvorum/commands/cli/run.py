@@ -6,6 +6,7 @@ import asyncio
 import gc
 import os
 import signal
+from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -20,7 +21,7 @@ from kvorum.common.config.server import cluster_of_one
 from kvorum.common.net.urls import join
 from kvorum.embed import Member
 from kvorum.embed.farewell import REFRESH, Farewell
-from kvorum.member.backend import FILE_NAME, BackendError, CorruptError, DamagedFile
+from kvorum.member.backend import FILE_NAME, BackendError
 from kvorum.member.ipc.lastwords import LastWords
 from kvorum.member.server.errors import (
     BadInitialCluster,
@@ -28,10 +29,15 @@ from kvorum.member.server.errors import (
     MemberRemoved,
     StartError,
 )
-from kvorum.member.server.reading import report_crashes
+from kvorum.member.server.repair.manifest import fault_of
+from kvorum.member.server.repair.startup_check import report_crashes
 from kvorum.member.wal.errors import WALError
 
 DEFAULT_PEER_URL: Final = "http://localhost:2380"
+MAX_RESTARTS: Final = 10
+RESTART_WINDOW_SECONDS: Final = 600.0
+"""A member that has to replace a file more than `MAX_RESTARTS` times within this time exits,
+because the repairs do not help."""
 
 lg = log.get_logger()
 
@@ -74,8 +80,16 @@ async def _serve(config: ServerConfig, farewell: Farewell) -> signal.Signals | N
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(process.loop_failed)
     signals: asyncio.Future[signal.Signals] | None = None
+    restarts: deque[float] = deque(maxlen=MAX_RESTARTS)
     while True:
-        member = await _started(config)
+        starting = asyncio.ensure_future(_started(config))
+        # A repair can take long, and signals no longer terminate the process by themselves.
+        if signals is not None:
+            await asyncio.wait((signals, starting), return_when=asyncio.FIRST_COMPLETED)
+            if starting.cancel():
+                await asyncio.wait((starting,))
+                return signals.result()
+        member = await starting
         if member is None:
             return None
         signals = signals or _watch_signals(loop)
@@ -98,13 +112,18 @@ async def _serve(config: ServerConfig, farewell: Farewell) -> signal.Signals | N
         cause = died.exception() or died.result()
         if not isinstance(cause, MemberRemoved):
             await member.abdicate()
-        if isinstance(cause, DamagedFile | CorruptError):
+        if fault_of(cause) and not _is_looping(restarts, loop.time()):
+            restarts.append(loop.time())
             lg.warn("starting again to replace a damaged file", error=str(cause))
         elif not isinstance(cause, MemberRemoved):
             raise Died from cause
         await _stop(member)
         if isinstance(cause, MemberRemoved):
             return None
+
+
+def _is_looping(restarts: deque[float], now: float) -> bool:
+    return len(restarts) == MAX_RESTARTS and now - restarts[0] < RESTART_WINDOW_SECONDS
 
 
 async def _list_members(config: ServerConfig, member: Member) -> None:

@@ -119,9 +119,9 @@ class FeatureSettings:
         0.0, "Interval between checks that all members have the same data; 0 disables them."
     )
     self_check_interval: float = setting(
-        604800.0,
-        "Interval at which each member checks its database, and replaces what differs from the "
-        "other members; 0 disables this. Kvorum only.",
+        86400.0,
+        "Interval at which each member checks its whole database, and compares it with the other "
+        "members; 0 disables this, and the continuous comparison. Kvorum only.",
     )
     compact_hash_check_time: float = setting(
         60.0,

@@ -278,6 +278,7 @@ class MemberReport(_message.Message):
     LAUNCH_FIELD_NUMBER: _builtins.int
     PEER_URLS_FIELD_NUMBER: _builtins.int
     COMPACTED_FIELD_NUMBER: _builtins.int
+    INTEGRITY_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     name: _builtins.str
     state: Global___MemberReport.State.ValueType
@@ -365,6 +366,10 @@ class MemberReport(_message.Message):
 
     @_builtins.property
     def peer_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def integrity(self) -> Global___Integrity:
+        """absent for etcd members"""
+
     def __init__(
         self,
         *,
@@ -412,10 +417,11 @@ class MemberReport(_message.Message):
         launch: Global___Launch | None = ...,
         peer_urls: _abc.Iterable[_builtins.str] | None = ...,
         compacted: _builtins.int = ...,
+        integrity: Global___Integrity | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "clock_offset", b"clock_offset", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "memory", b"memory", "quota", b"quota", "started", b"started", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "clock_offset", b"clock_offset", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "memory", b"memory", "quota", b"quota", "started", b"started", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "alarms", b"alarms", "applied", b"applied", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "certificates_unknown", b"certificates_unknown", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "cluster_alarms", b"cluster_alarms", "committed", b"committed", "compacted", b"compacted", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "heard_words", b"heard_words", "id", b"id", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "leader", b"leader", "learner", b"learner", "links", b"links", "log_index", b"log_index", "log_term", b"log_term", "memory", b"memory", "name", b"name", "peer_urls", b"peer_urls", "quota", b"quota", "release", b"release", "repaired", b"repaired", "secondhand", b"secondhand", "silence", b"silence", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "alarms", b"alarms", "applied", b"applied", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "certificates_unknown", b"certificates_unknown", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "cluster_alarms", b"cluster_alarms", "committed", b"committed", "compacted", b"compacted", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "heard_words", b"heard_words", "id", b"id", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "leader", b"leader", "learner", b"learner", "links", b"links", "log_index", b"log_index", "log_term", b"log_term", "memory", b"memory", "name", b"name", "peer_urls", b"peer_urls", "quota", b"quota", "release", b"release", "repaired", b"repaired", "secondhand", b"secondhand", "silence", b"silence", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__backup: _TypeAlias = _typing.Literal["backup"]  # noqa: Y015
     _WhichOneofArgType__backup: _TypeAlias = _typing.Literal["_backup", b"_backup"]  # noqa: Y015
@@ -491,6 +497,87 @@ class MemberReport(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__sync_p99) -> _WhichOneofReturnType__sync_p99 | None: ...
 
 Global___MemberReport: _TypeAlias = MemberReport  # noqa: Y015
+
+@_typing.final
+class Integrity(_message.Message):
+    """What a member knows about damage to its data, and about differences between the members."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Fault:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _FaultEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Integrity._Fault.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        NONE: Integrity._Fault.ValueType  # 0
+        DAMAGED_DATABASE: Integrity._Fault.ValueType  # 1
+        DIVERGED: Integrity._Fault.ValueType  # 2
+        """its data differed from that of the majority"""
+        LOST_LOG: Integrity._Fault.ValueType  # 3
+
+    class Fault(_Fault, metaclass=_FaultEnumTypeWrapper): ...
+    NONE: Integrity.Fault.ValueType  # 0
+    DAMAGED_DATABASE: Integrity.Fault.ValueType  # 1
+    DIVERGED: Integrity.Fault.ValueType  # 2
+    """its data differed from that of the majority"""
+    LOST_LOG: Integrity.Fault.ValueType  # 3
+
+    AGREED_FIELD_NUMBER: _builtins.int
+    SCRUBBED_FIELD_NUMBER: _builtins.int
+    OUTLIERS_FIELD_NUMBER: _builtins.int
+    DISPUTED_FIELD_NUMBER: _builtins.int
+    DAMAGED_FIELD_NUMBER: _builtins.int
+    BLOCKED_FIELD_NUMBER: _builtins.int
+    LAST_FAULT_FIELD_NUMBER: _builtins.int
+    LAST_REPAIR_FIELD_NUMBER: _builtins.int
+    agreed: _builtins.int
+    """when it last had the same data as a majority, and no member differed"""
+    scrubbed: _builtins.int
+    """when it last checked its whole database without finding a fault"""
+    disputed: _builtins.bool
+    """another voter has different data, and no majority decides who is right"""
+    damaged: _builtins.int
+    """records that wait for a repair"""
+    blocked: _builtins.bool
+    """it cannot apply the next entry without one of them"""
+    last_fault: Global___Integrity.Fault.ValueType
+    """why it last replaced its database or its log"""
+    last_repair: _builtins.int
+    @_builtins.property
+    def outliers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """the members whose data differs from that of the majority"""
+
+    def __init__(
+        self,
+        *,
+        agreed: _builtins.int | None = ...,
+        scrubbed: _builtins.int | None = ...,
+        outliers: _abc.Iterable[_builtins.int] | None = ...,
+        disputed: _builtins.bool = ...,
+        damaged: _builtins.int = ...,
+        blocked: _builtins.bool = ...,
+        last_fault: Global___Integrity.Fault.ValueType = ...,
+        last_repair: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_agreed", b"_agreed", "_last_repair", b"_last_repair", "_scrubbed", b"_scrubbed", "agreed", b"agreed", "last_repair", b"last_repair", "scrubbed", b"scrubbed"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_agreed", b"_agreed", "_last_repair", b"_last_repair", "_scrubbed", b"_scrubbed", "agreed", b"agreed", "blocked", b"blocked", "damaged", b"damaged", "disputed", b"disputed", "last_fault", b"last_fault", "last_repair", b"last_repair", "outliers", b"outliers", "scrubbed", b"scrubbed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__agreed: _TypeAlias = _typing.Literal["agreed"]  # noqa: Y015
+    _WhichOneofArgType__agreed: _TypeAlias = _typing.Literal["_agreed", b"_agreed"]  # noqa: Y015
+    _WhichOneofReturnType__last_repair: _TypeAlias = _typing.Literal["last_repair"]  # noqa: Y015
+    _WhichOneofArgType__last_repair: _TypeAlias = _typing.Literal["_last_repair", b"_last_repair"]  # noqa: Y015
+    _WhichOneofReturnType__scrubbed: _TypeAlias = _typing.Literal["scrubbed"]  # noqa: Y015
+    _WhichOneofArgType__scrubbed: _TypeAlias = _typing.Literal["_scrubbed", b"_scrubbed"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__agreed) -> _WhichOneofReturnType__agreed | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_repair) -> _WhichOneofReturnType__last_repair | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__scrubbed) -> _WhichOneofReturnType__scrubbed | None: ...
+
+Global___Integrity: _TypeAlias = Integrity  # noqa: Y015
 
 @_typing.final
 class Link(_message.Message):
@@ -820,6 +907,8 @@ class Fact(_message.Message):
         """how old is the last tested backup?"""
         CERTIFICATES: Fact._Question.ValueType  # 4
         """what expires next?"""
+        DATA: Fact._Question.ValueType  # 5
+        """do all members have the same data?"""
 
     class Question(_Question, metaclass=_QuestionEnumTypeWrapper): ...
     WRITES: Fact.Question.ValueType  # 0
@@ -832,6 +921,8 @@ class Fact(_message.Message):
     """how old is the last tested backup?"""
     CERTIFICATES: Fact.Question.ValueType  # 4
     """what expires next?"""
+    DATA: Fact.Question.ValueType  # 5
+    """do all members have the same data?"""
 
     QUESTION_FIELD_NUMBER: _builtins.int
     SEVERITY_FIELD_NUMBER: _builtins.int

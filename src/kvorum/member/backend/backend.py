@@ -15,17 +15,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import lmdb
 
-from kvorum.common import failpoint
+from kvorum.common import errors, failpoint
 from kvorum.common.directories import fsync_directory
 from kvorum.common.threads import ThreadPool
-from kvorum.member.backend.bulk import add_sums
 from kvorum.member.backend.committer import Batches, Committer
 from kvorum.member.backend.database import MAP_SIZE, Database
 from kvorum.member.backend.defrag import (
@@ -38,7 +37,7 @@ from kvorum.member.backend.defrag import (
 from kvorum.member.backend.derived import DerivedFile
 from kvorum.member.backend.errors import (
     BackendError,
-    CorruptError,
+    CorruptRecord,
     DefragError,
     OpenError,
     ViewLostError,
@@ -46,7 +45,6 @@ from kvorum.member.backend.errors import (
 from kvorum.member.backend.hash import HASH_SKIP, Skip, hash_view
 from kvorum.member.backend.image import Image
 from kvorum.member.backend.reading import BackendReader
-from kvorum.member.backend.sums import Mend, no_copy
 from kvorum.member.backend.view import ReadView
 
 FILE_NAME: Final = "kvorum.mdb"
@@ -76,6 +74,10 @@ def _ignore(*_: Any) -> None:
     """Do nothing. This is the default for every hook."""
 
 
+async def _cannot_repair(error: CorruptRecord) -> None:
+    raise errors.DamagedRecord from error
+
+
 class Backend(BackendReader):
     """All buckets of one member. Call its methods only from the thread that created it (the event
     loop).
@@ -94,8 +96,12 @@ class Backend(BackendReader):
         content, so that nothing cached from the old content is used with the new.
         on_fatal: called with an error after which the member must stop: a `CommitError`, after
         which nothing is committed any more, or a `DamagedFile`.
-        mend: returns the record of a revision whose record is damaged or missing (see `sums.Mend`).
-        Any thread may call it.
+        on_corruption: called with each error that a read is about to raise because of damage. Any
+        thread may call it.
+        until_repaired: waits until damaged records can be read. Raises errors.DamagedRecord if they
+        cannot be repaired.
+        on_change: called before a row of a bucket other than ``key`` changes, with the bucket, the
+        key, and the new value or None.
         observe: called with the name of an operation (``commit``, ``defrag``, ``hash``,
         ``hash_rev``) and its duration in seconds.
     """
@@ -119,14 +125,16 @@ class Backend(BackendReader):
         self.on_replace: Callable[[], None] = _ignore
         self.on_fatal: Callable[[BackendError], None] = _ignore
         self.observe: Observer = _ignore
-        self.mend: Mend = no_copy
+        self.on_corruption: Callable[[BackendError], None] = _ignore
+        self.until_repaired: Callable[[CorruptRecord], Awaitable[None]] = _cannot_repair
+        self.on_change: Callable[[str, bytes, bytes | None], None] = _ignore
         self.pending_ops = 0
         self.uncommitted = 0
         self.commit_delay = 0.0
         self._committing_bytes = 0  # the part of `uncommitted` that is being written
         self.commits = 0
         self.database = _opened(path, map_size, synced)
-        self.database.mend = self._mend
+        self.database.on_corruption = self._report_corruption
         # This must be a lambda because the owner sets `on_fatal` later.
         self.derived = DerivedFile(
             path.with_name(INDEX_NAME), loop, lambda error: self.on_fatal(error)
@@ -149,15 +157,20 @@ class Backend(BackendReader):
         if not key:
             raise ValueError(f"empty key in bucket {bucket}")
         layers = self._layers[bucket]
-        layers.overlay[key] = value
         if layers is self._key:
             layers.add_revs((key,))
+        else:
+            self.on_change(bucket, key, value)
+        layers.overlay[key] = value
         self.uncommitted += len(value) + RECORD_COST
         self._count(1)
 
     def delete(self, bucket: str, key: bytes) -> None:
         """Delete a key if it exists."""
-        self._layers[bucket].overlay[key] = None
+        layers = self._layers[bucket]
+        if layers is not self._key:
+            self.on_change(bucket, key, None)
+        layers.overlay[key] = None
         self._count(1)
 
     def put_revision(self, rev_key: bytes, record: bytes) -> None:
@@ -200,15 +213,6 @@ class Backend(BackendReader):
 
     # Reading. `BackendReader` has the methods for reads on the event loop.
 
-    def broken(self, why: object) -> CorruptError:
-        error = super().broken(why)
-        self.on_fatal(error)
-        return error
-
-    def doubt_index(self) -> None:
-        """Make the next start rebuild the index, because it does not match the records."""
-        self.derived.disown()
-
     def read_view(self) -> ReadView:
         """Return a view of everything that is committed now, for use in another thread.
 
@@ -229,7 +233,8 @@ class Backend(BackendReader):
         """Commit, and run `read` in a thread with a view of everything that was committed.
 
         `begin` is called right before the view is created, with no await in between. If the view is
-        lost because the file had to grow, this starts again. `what` is the same as in `in_thread`.
+        lost because the file had to grow, or a record had to be repaired, this starts again. `what`
+        is the same as in `in_thread`. Raises errors.DamagedRecord.
         """
         while True:
             await self.commit()
@@ -239,6 +244,8 @@ class Backend(BackendReader):
                     return await self.in_thread(lambda view=view: read(view), what)  # type: ignore[misc]
             except ViewLostError:
                 continue
+            except CorruptRecord as error:
+                await self.until_repaired(error)
 
     async def in_thread(self, work: Callable[[], T], what: str = "") -> T:
         """Run `work` in one of the `READ_THREADS`, and return its result.
@@ -282,8 +289,8 @@ class Backend(BackendReader):
         """Like `size`, but without the free pages."""
         return self.database.sizes.in_use
 
-    def _mend(self, rev: bytes) -> bytes:
-        return self.mend(rev)  # the owner sets this hook later
+    def _report_corruption(self, error: BackendError) -> None:
+        self.on_corruption(error)  # the owner sets this hook later
 
     # Committing
 
@@ -521,14 +528,14 @@ class Backend(BackendReader):
     def _use(self, database: Database) -> None:
         """Switch to another database, whose file has already been renamed to `path`."""
         database.path = self.path
-        database.mend = self._mend
+        database.on_corruption = self._report_corruption
         self.end_read()
         # The new database may have different records for the same revisions.
         self._recent.clear()
         old, self.database = self.database, database
         for layers in self._layers.values():
             assert not layers.frozen, "a commit is under way"
-            layers.db = database.dbs[layers.bucket]
+            layers.source = database
         self.begin_read(self.database)
         old.retire()
 
@@ -575,10 +582,6 @@ class Backend(BackendReader):
 def _opened(path: Path, map_size: int, synced: bool) -> Database:
     """Open the database at `path`, and delete the remains of an interrupted defragmentation."""
     database = Database(path, map_size=map_size, synced=synced)
-    if not database.has_sums:
-        database.close()
-        add_sums(path)
-        database = Database(path, map_size=map_size, synced=synced)
     try:
         remove_leftovers(path)
     except OSError as error:

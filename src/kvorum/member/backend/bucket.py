@@ -46,15 +46,19 @@ class Bucket(StrEnum):
 
 
 INDEX_OWNER: Final = b"kvorumIndexOwner"
-"""The only key that etcd's buckets do not have. It is in bucket ``meta`` and identifies the index
-file that belongs to the database. It is excluded from hashes, and from files for etcd."""
+"""The key in bucket ``meta`` that identifies the index file of the database."""
+PENDING_MEMBER: Final = b"kvorumPendingMember"
+"""The key in bucket ``meta`` for `RaftCluster.pending`."""
+KVORUM_KEYS: Final = (INDEX_OWNER, PENDING_MEMBER)
+"""The only keys that etcd's buckets do not have. They are excluded from hashes, and from files for
+etcd."""
 
 
 def etcds_items(bucket: str, chunks: Iterable[list[Item]]) -> Iterable[list[Item]]:
-    """Return the items of a bucket without `INDEX_OWNER`."""
+    """Return the items of a bucket without `KVORUM_KEYS`."""
     if bucket != Bucket.META:
         return chunks
-    return ([item for item in chunk if item[0] != INDEX_OWNER] for chunk in chunks)
+    return ([item for item in chunk if item[0] not in KVORUM_KEYS] for chunk in chunks)
 
 
 def stored_key(key: bytes) -> bytes:

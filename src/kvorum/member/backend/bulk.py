@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable
 from operator import itemgetter
 from pathlib import Path
@@ -12,9 +11,8 @@ import lmdb
 
 from kvorum.common.directories import fsync_directory
 from kvorum.common.types import Item
-from kvorum.member.backend.bucket import Bucket, loaded_item
+from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.database import LOCK_SUFFIX, Database
-from kvorum.member.backend.derived import CHUNK, cut
 from kvorum.member.backend.errors import CommitError
 
 BATCH_BYTES: Final = 1 << 20
@@ -55,30 +53,6 @@ def write_database(path: Path, batches: Iterable[BucketItems]) -> None:
         path.unlink(missing_ok=True)
         path.with_name(path.name + LOCK_SUFFIX).unlink(missing_ok=True)
         raise
-
-
-def add_sums(path: Path) -> None:
-    """Write a database again whose items have no checksums. This takes a few seconds per million
-    keys. Raises OpenError, CommitError."""
-    new = path.with_name(path.name + ".summed")
-    new.unlink(missing_ok=True)
-    with (
-        lmdb.open(
-            os.fsencode(path), subdir=False, readonly=True, lock=False, max_dbs=len(Bucket)
-        ) as env,
-        env.begin() as txn,
-    ):
-        dbs = [(bucket, env.open_db(bucket.encode(), txn, create=False)) for bucket in Bucket]
-        write_database(
-            new,
-            (
-                (bucket, [loaded_item(*item) for item in some])
-                for bucket, db in dbs
-                for some in cut(txn.cursor(db).iternext(), CHUNK)
-            ),
-        )
-    new.replace(path)
-    fsync_directory(path.parent)
 
 
 def _fill(database: Database, batches: Iterable[BucketItems]) -> None:

@@ -18,7 +18,7 @@ import lmdb
 from kvorum.common import failpoint
 from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.database import DAMAGED, BucketWrites, Database, Sizes
-from kvorum.member.backend.errors import BackendError, CommitError, DamagedCommit
+from kvorum.member.backend.errors import BackendError, CommitError, CorruptError, DamagedCommit
 from kvorum.member.backend.worker import Worker
 
 if TYPE_CHECKING:
@@ -237,7 +237,7 @@ class Committer:
     def fail(self, cause: BaseException) -> None:
         """Refuse all further commits, and notify everybody who is waiting for one."""
         path = self._source.database.path
-        kind = DamagedCommit if isinstance(cause, DAMAGED) else CommitError
+        kind = DamagedCommit if isinstance(cause, (*DAMAGED, CorruptError)) else CommitError
         error = kind(f"cannot commit to the database {path}: {cause}{_disk_full_note(path)}")
         error.__cause__ = cause
         self.failure = error

@@ -10,7 +10,9 @@ from __future__ import annotations
 import fcntl
 import os
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol, TypeVar
 
@@ -18,11 +20,11 @@ import lmdb
 
 from kvorum.common.directories import fsync_directory
 from kvorum.common.types import Item
+from kvorum.member.backend import pages, totals
 from kvorum.member.backend.bucket import Bucket, stored_item, stored_key
-from kvorum.member.backend.check import is_sound
 from kvorum.member.backend.errors import BackendError, CorruptError, LockedError, OpenError
 from kvorum.member.backend.mapping import release_mapping
-from kvorum.member.backend.sums import SUMMED, Mend, no_copy, with_sums
+from kvorum.member.backend.sums import with_sums
 
 T = TypeVar("T")
 BucketWrites = Mapping[bytes, bytes | None]
@@ -97,50 +99,68 @@ class Database:
         """
         self.path = path
         self.synced = synced
-        self.mend: Mend = no_copy
+        self.on_corruption: Callable[[BackendError], None] = lambda error: None
+        """Called with each CorruptError and CorruptRecord that a reader finds, in its thread."""
         self._views: set[LosableView] = set()
         self._retired = False  # accepts no more readers or writes, and closes when it has no views
         self._guard = threading.Lock()  # protects `_views` and `_retired`
         self.closed = threading.Event()
+        self._writing = threading.Lock()  # protects `_last_commit`
         # Lock the file before LMDB opens it, so as not to disturb another member that has it open.
-        self._lock_fd = _lock(path)
-        is_new = os.fstat(self._lock_fd).st_size == 0
+        self._lock_fd = lock_file(path)
         try:
             self.env = open_environment(path, map_size, len(Bucket) + 1, synced=synced)
             try:
                 self._page = self.env.stat()["psize"]
                 self._cover_all_pages()
-                self.dbs = {bucket: self.env.open_db(bucket.encode()) for bucket in Bucket}
-                # Sync the new name, so that it survives a power failure.
-                if is_new:
-                    self.env.open_db(SUMMED.encode())
-                    fsync_directory(path.parent)
+                self._open_tables()
+                self._last_commit = self.env.info()["last_txnid"]
                 with self.env.begin() as txn:
-                    self.has_sums = txn.get(SUMMED.encode()) is not None
+                    totals.verify(txn, self.totals_db, self.dbs)
                     self.sizes = self._sizes(self._bytes_in_use(txn))
             except BaseException:
                 close_environment(self.env)
                 raise
-        except lmdb.Error as error:
+        except (lmdb.Error, CorruptError) as error:
             os.close(self._lock_fd)
             raise _open_error(path, error) from error
         except BaseException:
             os.close(self._lock_fd)
             raise
 
+    def _open_tables(self) -> None:
+        """Open all tables. They are only created in a new file: in any other, a missing table is
+        damage, and an empty one in its place could turn authentication off."""
+        is_new = not self.env.info()["last_txnid"]
+        with self.env.begin(write=True) as txn:
+            self.dbs = {
+                name: self.env.open_db(name.encode(), txn, create=is_new) for name in Bucket
+            }
+            self.totals_db = self.env.open_db(totals.TABLE.encode(), txn, create=is_new)
+            # Files from before totals were introduced have an empty table, too.
+            if not txn.stat(self.totals_db)["entries"]:
+                totals.initialize(txn, self.totals_db, self.dbs)
+        if is_new:
+            fsync_directory(self.path.parent)  # so that the name survives a power failure
+
     def _cover_all_pages(self) -> None:
         """Extend a file that is too short with zeros, unless pages that are in use are missing.
 
         LMDB reads the file through a memory map, and accessing a page beyond the end of the file
-        would kill the process with SIGBUS. If only free pages are missing, nothing is lost.
-        Otherwise, LMDB would kill the process sooner or later, so this must be detected now. The
-        check takes minutes for a large file. Therefore every write makes sure that the file is long
-        enough.
+        would kill the process with SIGBUS. If only free pages are missing, nothing is lost. Finding
+        that out reads the whole file, so every write makes sure that the file is long enough.
         """
-        if self._fill_up() and not is_sound(self.path):
-            raise CorruptError(
-                f"the database {self.path} is truncated: some of its data is missing"
-            )
+        if os.fstat(self._lock_fd).st_size < self._sizes(0).total:
+            try:
+                pages.check_headers(self.path, {})
+            except CorruptError as error:
+                raise CorruptError("it is truncated, and some of its data is missing") from error
+            self._fill_up()
+
+    def report(self, error: BackendError) -> BackendError:
+        """Pass damage that a reader has found to ``on_corruption``, and return the error."""
+        self.on_corruption(error)
+        return error
 
     @property
     def map_size(self) -> int:
@@ -151,64 +171,94 @@ class Database:
 
         Raises:
             lmdb.MapFullError: the map must grow first. Nothing was written.
-            lmdb.Error: the disk is full or broken. Nothing was written.
+            lmdb.Error, CorruptError: the disk is full or broken. Nothing was written.
         """
-        assert not self._retired, f"{self.path} was replaced: what is written here would be lost"
-        txn = self.env.begin(write=True)
-        try:
+        with self._transaction() as txn:
+            added: Counter[Bucket] = Counter()
             for bucket, changes in batches:
-                self._change(txn, bucket, changes)
+                if bucket is Bucket.KEY:
+                    self._change_records(txn, changes)
+                else:
+                    added[bucket] += self._change_rows(txn, bucket, changes)
+            totals.update(txn, self.totals_db, self.dbs, added)
             # Count the pages in this transaction, which already contains the new trees. Afterwards,
             # this would need another one.
             in_use = self._bytes_in_use(txn)
-            txn.commit()
-        except BaseException:
-            txn.abort()
-            raise
         self.sizes = self._sizes(in_use)
         self._fill_up()
         return self.sizes
 
-    def _fill_up(self) -> bool:
-        """Extend the file to the length that LMDB expects, because it may not have written free
-        pages at the end.
+    @contextmanager
+    def _transaction(self) -> Iterator[lmdb.Transaction[bytes]]:
+        assert not self._retired, f"{self.path} was replaced: what is written here would be lost"
+        with self._writing:
+            with self.env.begin(write=True) as txn:
+                number = txn.id()
+                self._expect_last_commit(number - 1)
+                yield txn
+            self._last_commit = number
 
-        Returns whether the file was too short.
-        """
+    def check_last_commit(self) -> None:
+        """Raise CorruptError if the disk has lost the last commit, or another program has written
+        to the file. Either would leave all checksums valid. Any thread may call this."""
+        if not self._writing.acquire(blocking=False):
+            return  # the writer has just checked
+        try:
+            self._expect_last_commit(self.env.info()["last_txnid"])
+        finally:
+            self._writing.release()
+
+    def _expect_last_commit(self, found: int) -> None:
+        if found != self._last_commit:
+            why = f"the database {self.path} was rolled back, or changed by another program"
+            raise self.report(CorruptError(why))
+
+    def _fill_up(self) -> None:
+        """Extend the file to the length that LMDB expects, because it may not have written free
+        pages at the end."""
         size = (self.env.info()["last_pgno"] + 1) * self._page
-        if os.fstat(self._lock_fd).st_size >= size:
-            return False
-        os.ftruncate(self._lock_fd, size)
-        return True
+        if os.fstat(self._lock_fd).st_size < size:
+            os.ftruncate(self._lock_fd, size)
 
     def append(self, batches: Iterable[tuple[Bucket, list[Item]]]) -> None:
         """Write new items in one transaction and sync it. Raises the same errors as `write`.
 
         This is fastest if the items of bucket ``key`` are in ascending order.
         """
-        assert not self._retired, f"{self.path} was replaced: what is written here would be lost"
-        with self.env.begin(write=True) as txn:
+        with self._transaction() as txn:
+            added: Counter[Bucket] = Counter()
             for bucket, items in batches:
-                if bucket is not Bucket.KEY:
-                    items = [stored_item(key, value) for key, value in items]
-                put_items(txn, self.dbs[bucket], with_sums(items), ascending=bucket is Bucket.KEY)
+                if bucket is Bucket.KEY:
+                    put_items(txn, self.dbs[bucket], with_sums(items), ascending=True)
+                else:
+                    added[bucket] += self._change_rows(txn, bucket, dict(items))
+            totals.update(txn, self.totals_db, self.dbs, added)
 
-    def _change(self, txn: lmdb.Transaction[bytes], bucket: Bucket, changes: BucketWrites) -> None:
-        """Write the changes of one bucket."""
-        # The keys of bucket ``key`` are revisions, which are short enough to be stored unchanged.
-        db = self.dbs[bucket]
-        if bucket is Bucket.KEY:
-            puts = [(key, value) for key, value in changes.items() if value is not None]
-        else:
-            puts = [stored_item(k, v) for k, v in changes.items() if v is not None]
+    def _change_records(self, txn: lmdb.Transaction[bytes], changes: BucketWrites) -> None:
+        """Write the changes of bucket ``key``. Revisions are short enough to be stored
+        unchanged."""
+        db = self.dbs[Bucket.KEY]
+        puts = [(key, value) for key, value in changes.items() if value is not None]
         # Deletions are rare, except in compactions.
         if len(puts) < len(changes):
             for key in sorted(key for key, value in changes.items() if value is None):
-                txn.delete(stored_key(key), db=db)
-        put_items(txn, db, with_sums(puts), ascending=bucket is Bucket.KEY)
+                txn.delete(key, db=db)
+        put_items(txn, db, with_sums(puts), ascending=True)
+
+    def _change_rows(
+        self, txn: lmdb.Transaction[bytes], bucket: Bucket, changes: BucketWrites
+    ) -> int:
+        """Write the changes of a small bucket. Return the change of its total."""
+        db = self.dbs[bucket]
+        added = -sum(totals.checksum_of(txn.get(stored_key(key), None, db)) for key in changes)
+        for key in sorted(key for key, value in changes.items() if value is None):
+            txn.delete(stored_key(key), db=db)
+        rows = with_sums(stored_item(k, v) for k, v in changes.items() if v is not None)
+        put_items(txn, db, rows, ascending=False)
+        return added + sum(totals.checksum_of(stored) for _, stored in rows)
 
     def _bytes_in_use(self, txn: lmdb.Transaction[bytes]) -> int:
-        return pages_in_use(txn, self.dbs.values()) * self._page
+        return pages_in_use(txn, (*self.dbs.values(), self.totals_db)) * self._page
 
     def _sizes(self, in_use: int) -> Sizes:
         total = (self.env.info()["last_pgno"] + 1) * self._page
@@ -331,8 +381,9 @@ def put_items(
             assert written == len(items), (written, len(items))
 
 
-def _lock(path: Path) -> int:
-    """Open or create the file, and lock it. Closing the descriptor releases the lock."""
+def lock_file(path: Path) -> int:
+    """Open or create the file, and lock it. Closing the descriptor releases the lock. Raises
+    LockedError, OpenError."""
     while True:
         try:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
@@ -382,7 +433,11 @@ def close_environment(env: lmdb.Environment) -> None:
         env.close()
 
 
-def _open_error(path: Path, error: lmdb.Error) -> OpenError:
+def _open_error(path: Path, error: lmdb.Error | CorruptError) -> OpenError:
+    if isinstance(error, CorruptError):
+        return CorruptError(f"the database {path} is damaged: {error}")
+    if isinstance(error, lmdb.NotFoundError | lmdb.IncompatibleError):
+        return CorruptError(f"the database {path} is damaged: one of its tables is missing")
     # The library has no special exception for unknown file formats.
     if isinstance(error, DAMAGED) or "data format" in str(error):
         return CorruptError(f"the database {path} is damaged, or is not a Kvorum database: {error}")

@@ -547,7 +547,7 @@ class DerivedFile:
 
     def damaged(self, why: str) -> DamagedFile:
         """Discard the file, and return the error to raise. This can be called from any thread."""
-        self.disown()
+        self.path.unlink(missing_ok=True)
         error = DamagedFile(
             f"{self.path} was damaged and has been deleted: {why}. The next start rebuilds it"
         )
@@ -558,10 +558,6 @@ class DerivedFile:
     def _report(self, env: lmdb.Environment | None, error: DamagedFile) -> None:
         if env is self._env:
             self._on_damage(error)
-
-    def disown(self) -> None:
-        """Make the next start rebuild the file, because it does not match the database."""
-        self.path.unlink(missing_ok=True)
 
     def remove(self) -> None:
         """Close and delete the file. Data that was read from it must no longer be used."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 
 class BackendError(Exception):
     """The base class of all backend errors."""
@@ -20,6 +22,20 @@ class LockedError(OpenError):
 
 class CorruptError(OpenError):
     """Raised when the file is damaged or is not a database."""
+
+
+class CorruptRecord(BackendError):
+    """Raised when the records of some ``revisions`` have wrong checksums.
+
+    This must never become an `EtcdError` while an entry is applied: the other members do not see
+    the damage, so the entry would have a different result here.
+    """
+
+    def __init__(self, revisions: Sequence[bytes]) -> None:
+        main = int.from_bytes(revisions[0][:8], "big")
+        more = f" and {len(revisions) - 1} more are" if len(revisions) > 1 else " is"
+        super().__init__(f"the record of revision {main}{more} damaged")
+        self.revisions = revisions
 
 
 class CommitError(BackendError):

@@ -8,20 +8,19 @@ slow makes the file grow, and if it is killed, this lasts until the other proces
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
 import lmdb
 
-from kvorum.common.errors import DamagedRecord
+from kvorum.member.backend import totals
 from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.database import MAX_READERS, Sizes, pages_in_use
 from kvorum.member.backend.derived import Tables
-from kvorum.member.backend.errors import DamagedFile, OpenError
+from kvorum.member.backend.errors import BackendError, DamagedFile, OpenError
 from kvorum.member.backend.mapping import release_mapping
-from kvorum.member.backend.sums import SUMMED
 from kvorum.member.backend.view import ReadView
 
 MAP_SIZE: Final = 1 << 40
@@ -53,9 +52,8 @@ class ForeignDatabase:
         self.path = path
         self._views = 0
         self._closing = False
-        self.on_damage: Callable[[bytes], None] = lambda rev: None
-        """Called with each revision whose record is damaged."""
-        self.env, self.dbs = _opened(path, map_size, (*Bucket, SUMMED), lock=lock)
+        self.env, self.dbs = _opened(path, map_size, (*Bucket, totals.TABLE), lock=lock)
+        self.totals_db = self.dbs[totals.TABLE]
         self.inode = path.stat().st_ino
 
     def is_current(self) -> bool:
@@ -84,10 +82,9 @@ class ForeignDatabase:
         if self._closing:
             self.close()
 
-    def mend(self, rev: bytes) -> bytes:
-        """Only the process that owns the database can replace a record."""
-        self.on_damage(rev)
-        raise DamagedRecord
+    def report(self, error: BackendError) -> BackendError:
+        """Return ``error``. Only the process that owns the database can repair it."""
+        return error
 
     def release_memory(self) -> None:
         release_mapping(self.inode)

@@ -10,14 +10,14 @@ from typing import Final, TypeVar
 import google_crc32c
 
 from kvorum.common.types import Item
-from kvorum.member.backend.bucket import INDEX_OWNER, Bucket
+from kvorum.member.backend.bucket import KVORUM_KEYS, Bucket
 from kvorum.member.backend.view import ReadView
 
 T = TypeVar("T")
 Skip = Set[tuple[str, bytes]]
 
 HASH_SKIP: Final[Skip] = frozenset(
-    (Bucket.META, key) for key in (b"consistent_index", b"term", b"storageVersion", INDEX_OWNER)
+    (Bucket.META, key) for key in (b"consistent_index", b"term", b"storageVersion", *KVORUM_KEYS)
 )
 """Keys that are excluded, because their values may differ between members with the same data."""
 

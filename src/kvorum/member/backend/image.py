@@ -5,12 +5,6 @@ read during writes: it contains every page of the view, unchanged. The file may 
 pages, but nothing in the view refers to them, so in the copy they are free pages. Only the two meta
 pages at the start are overwritten by commits, in turn. They are not read from the file. Instead,
 the copy receives two new ones that match the view.
-
-This is the layout in LMDB's ``mdb.c`` (MDB_page, MDB_meta), in the machine's own byte order::
-
-    page    number u64, u16, flags u16, u32; then, on the first two, the meta
-    meta    magic, version (u32), address, map size (u64), two trees (48 bytes each, the first
-            beginning with the page size, u32), last page, transaction (u64)
 """
 
 from __future__ import annotations
@@ -20,45 +14,23 @@ import os
 import struct
 import sys
 from pathlib import Path
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
 
 import lmdb
 
 from kvorum.member.backend.bucket import Bucket, loaded_item, stored_key
 from kvorum.member.backend.database import ENVIRONMENTS
 from kvorum.member.backend.errors import BackendError, CorruptError
-from kvorum.member.backend.sums import loaded, not_a_record
+from kvorum.member.backend.pages import HEADER, IS_META, MAGIC, META, SUPPORTED, Meta, newest_meta
+from kvorum.member.backend.sums import corrupt_row, loaded
 
-FORMAT: Final = f"lmdb-2-{sys.byteorder}-{8 * struct.calcsize('P')}-{mmap.PAGESIZE}"
+FORMAT: Final = f"lmdb-3-{sys.byteorder}-{8 * struct.calcsize('P')}-{mmap.PAGESIZE}"
 """The file format of this machine. Members with the same format can use each other's files.
 
-The 2 is the version of Kvorum's layout of items. The first one had no checksums.
+The 3 is the version of Kvorum's layout. The first one had no checksums, and the second no totals.
 """
-AVAILABLE: Final = struct.calcsize("P") == 8
-"""Whether this machine can send images. The layout above applies only to 64-bit machines."""
-
-_HEAD: Final = struct.Struct("=QHHI")
-_META: Final = struct.Struct("=IIQQI92sQQ")
-_MAGIC: Final = 0xBEEFC0DE
-_VERSION: Final = 1
-_IS_META: Final = 0x08
-
-
-class _Meta(NamedTuple):
-    """The fields of a meta page. ``transaction`` is the number of the commit that wrote it."""
-
-    magic: int
-    version: int
-    address: int
-    map_size: int
-    page_size: int
-    trees: bytes
-    last_page: int
-    transaction: int
-
-    @property
-    def file_size(self) -> int:
-        return (self.last_page + 1) * self.page_size
+AVAILABLE: Final = SUPPORTED
+"""Whether this machine can send images."""
 
 
 class ReadTransaction(Protocol):
@@ -94,7 +66,7 @@ class Image(Generic[View]):
         self._fd = -1
         try:
             self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-            meta = _newest_meta(self._fd)
+            meta = newest_meta(self._fd)
             # The caller is holding commits, so the newest meta in the file must match the view.
             if meta is None or meta.transaction != view.number():
                 raise BackendError(f"{path} is not a valid LMDB file")
@@ -135,8 +107,8 @@ class Image(Generic[View]):
 def is_image(path: Path) -> bool:
     """Whether the file starts like an LMDB file."""
     with path.open("rb") as file:
-        head = file.read(_HEAD.size + 4)
-    return head[_HEAD.size :] == _MAGIC.to_bytes(4, sys.byteorder)
+        head = file.read(HEADER.size + 4)
+    return head[HEADER.size :] == MAGIC.to_bytes(4, sys.byteorder)
 
 
 def image_size(path: Path) -> int:
@@ -147,7 +119,7 @@ def image_size(path: Path) -> int:
     """
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        meta = _newest_meta(fd)
+        meta = newest_meta(fd)
     finally:
         os.close(fd)
     if meta is None:
@@ -179,33 +151,10 @@ def image_value(path: Path, bucket: Bucket, key: bytes) -> bytes | None:
         raise CorruptError(f"{path} cannot be read: {error}") from error
     if value is None:
         return None
-    return loaded_item(*next(loaded([(place, value)], not_a_record)))[1]
+    return loaded_item(*next(loaded([(place, value)], corrupt_row)))[1]
 
 
-def _newest_meta(fd: int) -> _Meta | None:
-    """Return the meta page of the last commit, which LMDB would use, or None if one is damaged."""
-    first = _meta_at(fd, 0)
-    if first is None:
-        return None
-    # The second meta is on page 1, so its offset is the page size.
-    second = _meta_at(fd, first.page_size)
-    if second is None or second.page_size != first.page_size:
-        return None
-    return first if first.transaction >= second.transaction else second
-
-
-def _meta_at(fd: int, offset: int) -> _Meta | None:
-    """Return the meta page at ``offset``, or None if there is none."""
-    data = os.pread(fd, _HEAD.size + _META.size, offset)
-    if len(data) < _HEAD.size + _META.size:
-        return None
-    flags = _HEAD.unpack_from(data)[2]
-    meta = _Meta._make(_META.unpack_from(data, _HEAD.size))
-    sound = (meta.magic, meta.version) == (_MAGIC, _VERSION) and flags & _IS_META
-    return meta if sound and meta.page_size else None
-
-
-def _head(meta: _Meta) -> bytes:
+def _head(meta: Meta) -> bytes:
     """Return the first two pages of the copy.
 
     LMDB writes the meta of transaction n to page n & 1, and uses the page with the higher n. The
@@ -216,7 +165,7 @@ def _head(meta: _Meta) -> bytes:
     own = meta.transaction & 1
     pages = b""
     for number in (0, 1):
-        page = _HEAD.pack(number, 0, _IS_META, 0) + _META.pack(*(meta if number == own else older))
+        page = HEADER.pack(number, 0, IS_META, 0) + META.pack(*(meta if number == own else older))
         pages += page.ljust(meta.page_size, b"\0")
     assert len(pages) == 2 * meta.page_size, (len(pages), meta.page_size)
     return pages

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
+from functools import partial
 from heapq import merge
 from typing import Final
 
@@ -22,8 +23,8 @@ import lmdb
 
 from kvorum.common.types import Item
 from kvorum.member.backend.bucket import Bucket, loaded_item, stored_key
-from kvorum.member.backend.sums import loaded, not_a_record
-from kvorum.member.backend.view import ViewSource, stored_range, stored_revisions
+from kvorum.member.backend.sums import loaded
+from kvorum.member.backend.view import ViewSource, on_corrupt_row, stored_range, stored_rows
 
 MISSING: Final = b"missing"
 """The result for a key that a layer does not contain, because None would mean a delete.
@@ -33,12 +34,11 @@ Compare it using ``is``, because a value may consist of the same bytes.
 
 
 class Layers:
-    """The layers of one bucket. ``db`` is the LMDB handle for the bucket."""
+    """The layers of one bucket. ``source`` is the database below them."""
 
     def __init__(self, bucket: Bucket, database: ViewSource) -> None:
         self.bucket = bucket
-        self.db = database.dbs[bucket]
-        self.mend = database.mend if bucket is Bucket.KEY else not_a_record
+        self.source = database
         self.overlay: dict[bytes, bytes | None] = {}
         self.frozen: dict[bytes, bytes | None] = {}
         self.revs: list[bytes] = []
@@ -54,17 +54,17 @@ class Layers:
         if value is not MISSING or not key:  # LMDB refuses to search for an empty key
             return None if value is MISSING else value
         place = stored_key(key)
-        stored = txn.get(place, None, self.db)
+        stored = txn.get(place, None, self.source.dbs[self.bucket])
         if stored is None:
             return None
-        return loaded_item(*next(loaded([(place, stored)], self.mend)))[1]
+        corrupt = on_corrupt_row(self.source, self.bucket)
+        return loaded_item(*next(loaded([(place, stored)], corrupt)))[1]
 
     def scan(self, txn: lmdb.Transaction[bytes], lo: bytes, hi: bytes | None) -> Iterator[Item]:
         """Iterate over the pairs with lo <= key < hi (None: no upper limit), in key order."""
         if self.bucket is Bucket.KEY:
-            stored = stored_revisions(txn, self.db, lo, hi, mend=self.mend)
-            return self._scan_revisions(stored, lo, hi)
-        stored = stored_range(txn, self.db, lo, hi)
+            return self._scan_revisions(txn, lo, hi)
+        stored = stored_range(txn, self.source, self.bucket, lo=lo, hi=hi)
         changes = self._changes(lo, hi)
         if not changes:
             return stored
@@ -72,21 +72,22 @@ class Layers:
         return merge(_without(stored, changes, changes), fresh)
 
     def _scan_revisions(
-        self, stored: Iterator[Item], lo: bytes, hi: bytes | None
+        self, txn: lmdb.Transaction[bytes], lo: bytes, hi: bytes | None
     ) -> Iterator[Item]:
         """Like `scan`, for the bucket of revisions."""
         over, frozen = self.overlay, self.frozen
         if not over and not frozen:
-            return stored
-        # Find the range in each layer by bisection. The frozen revisions come first, because they
-        # are older and therefore lower.
+            return stored_rows(txn, self.source, self.bucket, lo=lo, hi=hi)
+        # Find the range in each layer by bisection.
         fresh = [
             (rev, value)
             for revs, layer in ((self.frozen_revs, frozen), (self.revs, over))
             for rev in revs[bisect_left(revs, lo) : None if hi is None else bisect_left(revs, hi)]
             if (value := layer[rev]) is not None and (layer is over or rev not in over)
         ]
-        old = _without(stored, over, frozen)
+        fresh.sort()  # a repaired record in the overlay is older than the frozen ones
+        visible = partial(_without, one=over, other=frozen)
+        old = stored_rows(txn, self.source, self.bucket, lo=lo, hi=hi, visible=visible)
         return merge(old, fresh) if fresh else old
 
     def _changes(self, lo: bytes, hi: bytes | None) -> dict[bytes, bytes | None]:
@@ -104,7 +105,7 @@ class Layers:
     def add_revs(self, revs: Iterable[bytes]) -> None:
         """Record that these revisions were put into the overlay."""
         for rev in revs:
-            # Tools may write in any order, but the revisions of the store always increase.
+            # New revisions always increase, but tools and repairs write in any order.
             if self.revs and rev <= self.revs[-1]:
                 if rev not in self.revs:
                     insort(self.revs, rev)

@@ -14,10 +14,10 @@ from typing import Final
 
 import lmdb
 
-from kvorum.common.errors import DamagedRecord
 from kvorum.common.types import Item
+from kvorum.member.backend import totals
 from kvorum.member.backend.bucket import Bucket
-from kvorum.member.backend.errors import BackendError, CorruptError
+from kvorum.member.backend.errors import BackendError, CorruptError, CorruptRecord
 from kvorum.member.backend.layers import MISSING, Layers
 from kvorum.member.backend.recent import RecentRecords
 from kvorum.member.backend.sums import SIZE, are_sound, is_sound
@@ -31,7 +31,8 @@ saves."""
 class BackendReader:
     """Reads the buckets of a database. Call its methods only from the thread that created it.
 
-    Buckets are specified by `Bucket` or as plain text.
+    Buckets are specified by `Bucket` or as plain text. All reads can raise CorruptRecord and
+    CorruptError, after reporting them to the owner of the file.
     """
 
     def __init__(self, path: Path, database: ViewSource) -> None:
@@ -43,7 +44,7 @@ class BackendReader:
 
     def begin_read(self, database: ViewSource) -> None:
         """Open the LMDB transaction for all reads until the next call."""
-        self._txn = database.env.begin(db=self._key.db)
+        self._txn = database.env.begin(db=database.dbs[Bucket.KEY])
         # Look up the method only once for all reads with this transaction.
         self._get = self._txn.get
 
@@ -75,23 +76,25 @@ class BackendReader:
             raise self.broken(error) from error
         if stored is None:
             return None
-        return stored[:-SIZE] if is_sound(rev, stored) else self._key.mend(rev)
+        if not is_sound(rev, stored):
+            raise self._key.source.report(CorruptRecord([rev]))
+        return stored[:-SIZE]
 
     def need_revision(self, rev_key: bytes) -> bytes:
-        """Like `get_revision`, for a revision in the index. Raises BackendError if its record does
+        """Like `get_revision`, for a revision in the index. Raises CorruptError if its record does
         not exist."""
         record = self._recent.get(rev_key)
         if record is None:
             record = self.get_revision(rev_key)
             if record is None:
-                return self._found_again(rev_key)
+                raise self._missing(rev_key)
             self._recent.keep(rev_key, record)
         return record
 
     def get_revisions(self, rev_keys: Sequence[bytes]) -> list[bytes]:
         """Return the records of many revisions, in the given order.
 
-        Raises BackendError if a revision does not exist.
+        Raises CorruptError if a revision does not exist.
         """
         if len(rev_keys) < FEW:
             return self.load_revisions(rev_keys)
@@ -117,42 +120,64 @@ class BackendReader:
             found = list(map(self._get, revs))
         except lmdb.Error as error:
             raise self.broken(error) from error
-        if None in found or not are_sound(revs, found):  # type: ignore[arg-type] # None is first
-            return list(map(self.need_revision, revs))
+        if None in found:
+            raise self._missing(revs[found.index(None)])
+        if not are_sound(revs, found):  # type: ignore[arg-type] # None was excluded
+            # Report all of them, so that they are repaired together.
+            rows = zip(revs, found, strict=True)
+            damaged = [rev for rev, stored in rows if not is_sound(rev, stored or b"")]
+            raise self._key.source.report(CorruptRecord(damaged))
         return [stored[:-SIZE] for stored in found]  # type: ignore[index]
 
     def intact_revision(self, rev_key: bytes) -> bytes | None:
-        """Like `get_revision`, but return None if the record is damaged."""
-        fresh = self._key.overlay.get(rev_key) or self._key.frozen.get(rev_key)
-        stored = None if fresh else self._get(rev_key)
-        if stored is not None and is_sound(rev_key, stored):
-            return stored[:-SIZE]
-        return fresh
-
-    def has_revision(self, rev_key: bytes) -> bool:
-        """Whether a revision has a record, which can be damaged."""
-        for layer in (self._key.overlay, self._key.frozen):
-            if rev_key in layer:
-                return layer[rev_key] is not None
-        return self._get(rev_key) is not None
-
-    def _found_again(self, rev: bytes) -> bytes:
-        """Return a record that the database has lost. If no other member has it, the index is
-        wrong, and this raises BackendError."""
+        """Like `get_revision`, but also return None if the record is damaged."""
         try:
-            return self._key.mend(rev)
-        except DamagedRecord:
-            self.doubt_index()
-            raise BackendError(f"{self.path} has no revision {rev.hex()}") from None
+            return self.get_revision(rev_key)
+        except CorruptRecord:
+            return None
 
-    def broken(self, why: object) -> CorruptError:
-        """Return the error for a database in which more than single records are damaged. The owner
-        of the file also replaces it."""
-        return CorruptError(f"the database {self.path} is damaged: {why}")
+    def is_damaged(self, rev_key: bytes) -> bool:
+        """Whether a revision has a record with a wrong checksum. This does not report it."""
+        if rev_key in self._key.overlay or rev_key in self._key.frozen:
+            return False
+        try:
+            stored = self._get(rev_key)
+        except lmdb.Error as error:
+            raise self.broken(error) from error
+        return stored is not None and not is_sound(rev_key, stored)
 
-    def doubt_index(self) -> None:
-        """Called if the index does not match the records. Only the owner of the files can do
-        something about it."""
+    def count_revisions(self) -> int:
+        """Return the number of committed records according to LMDB, without reading them."""
+        return self._txn.stat(self._key.source.dbs[Bucket.KEY])["entries"]
+
+    def _missing(self, rev: bytes) -> BackendError:
+        return self.broken(f"revision {rev.hex()} is in the index, but has no record")
+
+    def broken(self, why: object) -> BackendError:
+        """Report that more than single records are damaged, and return the error to raise."""
+        return self._key.source.report(CorruptError(f"the database {self.path} is damaged: {why}"))
+
+    def check_totals(self) -> None:
+        """Read the committed rows of all small buckets, and compare them with their totals."""
+        source = self._key.source
+        try:
+            totals.verify(self._txn, source.totals_db, source.dbs)
+        except (CorruptError, lmdb.Error) as error:
+            raise self.broken(error) from error
+
+    def committed_revisions(self, start: bytes, count: int) -> list[bytes]:
+        """Return the first ``count`` committed revisions from ``start`` on, in the order in which
+        they are stored. This does not read the records."""
+        try:
+            cursor = self._key_cursor()
+            if not cursor.set_range(start):
+                return []
+            return list(islice(cursor.iternext(keys=True, values=False), count))
+        except lmdb.Error as error:
+            raise self.broken(error) from error
+
+    def _key_cursor(self) -> lmdb.Cursor[bytes]:
+        return self._txn.cursor(self._key.source.dbs[Bucket.KEY])
 
     def nth_revision(self, start: bytes, count: int) -> bytes | None:
         """Return the last of ``count`` committed revisions, starting at ``start``, or None if there
@@ -160,10 +185,8 @@ class BackendReader:
 
         This does not read the records.
         """
-        cursor = self._txn.cursor(self._key.db)
-        if not cursor.set_range(start):
-            return None
-        return next(islice(cursor.iternext(keys=True, values=False), count - 1, None), None)
+        revs = self.committed_revisions(start, count)
+        return revs[-1] if len(revs) == count else None
 
     def range(self, bucket: str, lo: bytes, hi: bytes | None, limit: int = 0) -> list[Item]:
         """Return the pairs with lo <= key < hi (None: no upper limit), at most `limit` (0: all)."""
@@ -171,12 +194,12 @@ class BackendReader:
 
     def last_revision(self) -> bytes | None:
         """Return the highest revision that has a record, or None if there is none."""
-        layers = self._key
-        for revs in (layers.revs, layers.frozen_revs):
-            if revs:
-                return revs[-1]
-        cursor = self._txn.cursor(self._key.db)
-        return cursor.key() if cursor.last() else None
+        layers, cursor = self._key, self._key_cursor()
+        # A layer can consist of repaired records, which are older than the committed ones.
+        newest = [*layers.revs[-1:], *layers.frozen_revs[-1:]]
+        if cursor.last():
+            newest.append(cursor.key())
+        return max(newest) if newest else None
 
     def scan(self, bucket: str, lo: bytes = b"", hi: bytes | None = None) -> Iterator[Item]:
         """Like `range`, but iterate over the pairs.

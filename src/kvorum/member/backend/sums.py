@@ -11,21 +11,16 @@ from typing import Final
 
 from google_crc32c import extend, value
 
-from kvorum.common.errors import DamagedRecord
 from kvorum.common.types import Item
-from kvorum.member.backend.errors import CorruptError
+from kvorum.member.backend.errors import BackendError, CorruptError
 
-SUMMED: Final = "checksums"
-"""The name of an empty database in files that have checksums. Early development versions of Kvorum
-did not write any."""
 SIZE: Final = 4
 """The size of a checksum in bytes."""
 _SOUND: Final = 0x48674BC7
 """The CRC-32C of any data that is followed by its own CRC-32C."""
 
-Mend = Callable[[bytes], bytes]
-"""Returns the correct record of a revision whose record is damaged or missing. Raises DamagedRecord
-if there is no copy of it."""
+OnCorruptRow = Callable[[bytes], BackendError]
+"""Returns the error to raise for the key of a row with a wrong checksum."""
 
 
 def with_sums(items: Iterable[Item]) -> list[Item]:
@@ -43,17 +38,15 @@ def are_sound(keys: Sequence[bytes], stored: Sequence[bytes]) -> bool:
     return {_SOUND}.issuperset(map(extend, map(value, keys), stored))
 
 
-def loaded(rows: Iterable[Item], mend: Mend) -> Iterator[Item]:
-    """Yield stored items without their checksums. ``mend`` returns the values of damaged ones."""
+def loaded(rows: Iterable[Item], corrupt: OnCorruptRow) -> Iterator[Item]:
+    """Yield stored items without their checksums. Raises ``corrupt(key)`` for a damaged one."""
     for key, stored in rows:
-        yield key, stored[:-SIZE] if extend(value(key), stored) == _SOUND else mend(key)
+        if extend(value(key), stored) != _SOUND:
+            raise corrupt(key)
+        yield key, stored[:-SIZE]
 
 
-def no_copy(rev: bytes) -> bytes:
-    """The `Mend` of a database whose records exist nowhere else."""
-    raise DamagedRecord
-
-
-def not_a_record(key: bytes) -> bytes:
-    """The `Mend` of the other buckets, which only a new database can replace."""
-    raise CorruptError(f"the value of {key[:100]!r} is damaged")
+def corrupt_row(key: bytes) -> BackendError:
+    """The `OnCorruptRow` for buckets other than ``key``, whose rows cannot be repaired one by
+    one."""
+    return CorruptError(f"the value of {key[:100]!r} is damaged")

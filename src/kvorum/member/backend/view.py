@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import chain, islice
 from pathlib import Path
@@ -13,8 +13,9 @@ import lmdb
 
 from kvorum.common.types import Item
 from kvorum.member.backend.bucket import PREFIX, Bucket, loaded_item, loaded_items, stored_key
-from kvorum.member.backend.errors import BackendError, ViewLostError
-from kvorum.member.backend.sums import Mend, loaded, not_a_record
+from kvorum.member.backend.database import DAMAGED
+from kvorum.member.backend.errors import BackendError, CorruptError, CorruptRecord, ViewLostError
+from kvorum.member.backend.sums import OnCorruptRow, corrupt_row, loaded
 
 CHUNK: Final = 128
 """How many pairs `ReadView.items` reads at a time while it holds the lock."""
@@ -22,36 +23,61 @@ CHUNK_BYTES: Final = 1 << 20
 """A chunk ends when its values reach this size, in bytes."""
 
 
+def on_corrupt_row(source: ViewSource, bucket: str) -> OnCorruptRow:
+    """Return the function that reports a damaged row of a bucket to ``source``."""
+    if bucket == Bucket.KEY:
+        return lambda rev: source.report(CorruptRecord([rev]))
+    return lambda key: source.report(corrupt_row(key))
+
+
 def stored_range(
-    txn: lmdb.Transaction[bytes], db: lmdb._Database, lo: bytes, hi: bytes | None
+    txn: lmdb.Transaction[bytes], source: ViewSource, bucket: Bucket, *, lo: bytes, hi: bytes | None
 ) -> Iterator[Item]:
-    """Iterate over the pairs of a bucket with lo <= key < hi (None: no upper limit), in key
-    order."""
+    """Iterate over the pairs of a bucket with lo <= key < hi (None: no upper limit), in key order.
+    Raises CorruptError, CorruptRecord."""
+    # Revisions are short and therefore stored unchanged, which makes reading them twice as fast.
+    if bucket is Bucket.KEY:
+        return stored_rows(txn, source, bucket, lo=lo, hi=hi)
     # Long keys with the same prefix are sorted by their hashes, so the first one may be anywhere.
-    for item in loaded_items(stored_revisions(txn, db, lo[:PREFIX], None, mend=not_a_record)):
+    return _between(loaded_items(stored_rows(txn, source, bucket, lo=lo[:PREFIX], hi=None)), lo, hi)
+
+
+def _between(items: Iterator[Item], lo: bytes, hi: bytes | None) -> Iterator[Item]:
+    for item in items:
         if hi is not None and item[0] >= hi:
             return
         if item[0] >= lo:
             yield item
 
 
-def stored_revisions(
-    txn: lmdb.Transaction[bytes], db: lmdb._Database, lo: bytes, hi: bytes | None, *, mend: Mend
+def stored_rows(
+    txn: lmdb.Transaction[bytes],
+    source: ViewSource,
+    bucket: Bucket,
+    *,
+    lo: bytes,
+    hi: bytes | None,
+    visible: Callable[[Iterator[Item]], Iterator[Item]] = iter,
 ) -> Iterator[Item]:
-    """Like `stored_range`, for the bucket of revisions.
-
-    Its keys are short and therefore stored unchanged, which makes this twice as fast.
-    """
+    """Like `stored_range`, but with the keys as LMDB stores them. Rows that ``visible`` omits are
+    not checked, because they may be damaged records whose repair is not committed yet."""
     try:
-        cursor = txn.cursor(db)
+        cursor = txn.cursor(source.dbs[bucket])
         if not cursor.set_range(lo):
             return
-        for item in loaded(cursor, mend):
-            if hi is not None and item[0] >= hi:
+        last = b""
+        for item in loaded(visible(iter(cursor)), on_corrupt_row(source, bucket)):
+            key = item[0]
+            # The page has valid rows, but belongs elsewhere in the file.
+            if key <= last:
+                raise source.report(CorruptError(f"the table {bucket} has rows out of order"))
+            if hi is not None and key >= hi:
                 return
+            last = key
             yield item
     except lmdb.Error as error:
-        raise BackendError(f"cannot read the database: {error}") from error
+        kind = CorruptError if isinstance(error, DAMAGED) else BackendError
+        raise source.report(kind(f"cannot read the database: {error}")) from error
 
 
 def _take(items: Iterator[Item], size: int) -> list[Item]:
@@ -86,6 +112,7 @@ class ViewSource(Protocol):
     path: Path
     env: lmdb.Environment
     dbs: dict[Bucket, lmdb._Database]
+    totals_db: lmdb._Database
 
     def enter(self, view: ReadView) -> None: ...
 
@@ -93,8 +120,8 @@ class ViewSource(Protocol):
 
     def release_memory(self) -> None: ...
 
-    def mend(self, rev: bytes) -> bytes:
-        """See `kvorum.member.backend.sums.Mend`. Any thread may call this."""
+    def report(self, error: BackendError) -> BackendError:
+        """Tell the owner of the file about an error, and return it. Any thread may call this."""
 
 
 class ReadView:
@@ -154,8 +181,8 @@ class ReadView:
             value = txn.get(place, None, self._database.dbs[Bucket(bucket)])
         if value is None:
             return None
-        mend = self._database.mend if bucket == Bucket.KEY else not_a_record
-        return loaded_item(*next(loaded([(place, value)], mend)))[1]
+        corrupt = on_corrupt_row(self._database, bucket)
+        return loaded_item(*next(loaded([(place, value)], corrupt)))[1]
 
     def chunks(
         self, bucket: str, size: int, lo: bytes = b"", hi: bytes | None = None
@@ -174,10 +201,7 @@ class ReadView:
                 # The scan must start while the lock is held, like the reading of each chunk.
                 if items is None:
                     db = self._database.dbs[bucket]
-                    if bucket is Bucket.KEY:
-                        items = stored_revisions(txn, db, lo, hi, mend=self._database.mend)
-                    else:
-                        items = stored_range(txn, db, lo, hi)
+                    items = stored_range(txn, self._database, bucket, lo=lo, hi=hi)
                     # LMDB stores values larger than about half a page on separate pages. If there
                     # are no such pages, all values are short, and there is no need to measure them.
                     take = _take_bounded if txn.stat(db)["overflow_pages"] else _take

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -12,6 +13,7 @@ from kvorum.common.log import get_logger
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import Index, Term
 from kvorum.member.backend import Bucket, CorruptError
+from kvorum.member.backend.check import check_file
 from kvorum.member.backend.image import image_value
 from kvorum.member.membership import ClusterMember, RaftCluster, changes
 from kvorum.member.raft.codec import encode_conf_change
@@ -23,6 +25,7 @@ from kvorum.member.server.booted import (
     Directories,
     open_backend,
 )
+from kvorum.member.server.repair.manifest import Manifest
 from kvorum.member.snap.snapshotter import SnapshotFiles
 from kvorum.member.wal.log import WAL
 
@@ -35,6 +38,7 @@ def holds_entries(database: Path) -> bool:
     if not database.exists() or not database.stat().st_size:
         return False
     try:
+        check_file(database, records=False)
         return bool(image_value(database, Bucket.META, b"consistent_index"))
     except CorruptError:
         return True
@@ -45,6 +49,8 @@ def begin(
     loop: asyncio.AbstractEventLoop,
     places: Directories,
     who: BootstrappedCluster,
+    *,
+    manifest: Manifest,
 ) -> Booted:
     """Create the files of a new member.
 
@@ -56,12 +62,19 @@ def begin(
     with ExitStack() as opened:
         # The database comes first, because the next start considers a directory with a log
         # complete.
-        backend = open_backend(config, loop, places.snap)
+        backend = open_backend(config, loop, places.snap, manifest)
         opened.callback(backend.close)
         wal = WAL.create(
             places.wal, metadata.SerializeToString(), unsafe_no_fsync=config.unsafe_no_fsync
         )
         opened.callback(wal.close)
+        manifest.update(
+            member_id=who.member,
+            cluster_id=who.cluster,
+            joined=not who.first,
+            log_is_complete=True,
+            last_scrub=time.time(),  # there is nothing to scrub yet
+        )
         storage = begin_log(wal, who.first)
         # From here on, the caller owns the files.
         opened.pop_all()
@@ -78,6 +91,7 @@ def begin(
         wal=wal,
         snapshots=SnapshotFiles(places.snap),
         storage=storage,
+        manifest=manifest,
         remotes=who.remotes,
     )
 

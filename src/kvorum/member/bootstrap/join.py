@@ -20,7 +20,7 @@ from kvorum.member.membership import ClusterMember
 from kvorum.member.membership.version import LOWEST, OWN, Version, parse_version
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.booted import BootstrappedCluster
-from kvorum.member.server.errors import TOO_MANY_LEARNERS, BadInitialCluster, CannotJoin
+from kvorum.member.server.errors import TOO_MANY_LEARNERS, BadInitialCluster, CannotJoin, LostLog
 
 MEMBERS_TIMEOUT: Final = 10.0
 """Timeout in seconds for each request for the member list."""
@@ -37,6 +37,7 @@ async def join(
         BadInitialCluster: the flags contradict each other.
         CannotJoin: no member responds, the members do not match the configured ones, the cluster
             version is not supported, or there are more learners than ``--max-learners``.
+        LostLog: the member has had a log.
     """
     require_sound(initial)
     # A discovery service is for members that start together, but this cluster already exists.
@@ -45,6 +46,9 @@ async def join(
             "discovery URL should not be set when joining existing initial cluster"
         )
     running, local = await _ask_who_we_are(initial, http, matcher)
+    # Members publish their client URLs once they take part, so this ID may have voted.
+    if any(member.id == local and member.client_urls for member in running.members):
+        raise LostLog(f"member {local:x} has run before, but its data directory is empty")
     # The operator has added this member before starting it, so it is on the list.
     others = [member for member in running.members if member.id != local]
     if not await _is_compatible(running, others, PeerQueries(http, config.request_timeout)):

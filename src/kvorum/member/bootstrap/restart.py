@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,7 +13,9 @@ from kvorum.common.log import get_logger
 from kvorum.common.net.urls import strings
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.backend import FILE_NAME, Backend
+from kvorum.member.backend import FILE_NAME, Backend, CorruptError
+from kvorum.member.backend.check import check_file
+from kvorum.member.backend.image import is_image
 from kvorum.member.bootstrap.begin import begin_log
 from kvorum.member.bootstrap.force_new import force_new_cluster, others_at_end, without_leftovers
 from kvorum.member.membership import ClusterMember, FutureVersion, RaftCluster
@@ -28,7 +30,6 @@ from kvorum.member.raft.types import (
 from kvorum.member.server.apply.confchange import follow_raft
 from kvorum.member.server.apply.meta import read_applied, read_conf_state
 from kvorum.member.server.booted import (
-    JOINING_AGAIN,
     Booted,
     BootstrappedCluster,
     Directories,
@@ -41,13 +42,14 @@ from kvorum.member.server.errors import (
     DamagedDatabase,
     LostLog,
 )
-from kvorum.member.server.reading import naming_damage
+from kvorum.member.server.repair.manifest import Fault, Manifest
+from kvorum.member.server.repair.startup_check import as_damage, check_identity
 from kvorum.member.server.snapshots.goimport import GO_FILE_NAME, import_go_database, made_usable
-from kvorum.member.snap.errors import NoSnapshot
+from kvorum.member.snap.newest import open_newest
 from kvorum.member.snap.snapshotter import TEMPORARY_PREFIX, SnapshotFiles
-from kvorum.member.wal.errors import EntryGap, LogNotFound, SnapshotNotFound
+from kvorum.member.wal.errors import SegmentLocked, WALError
 from kvorum.member.wal.log import WAL, open_log
-from kvorum.member.wal.reading import START, ReadResult, latest_snapshot
+from kvorum.member.wal.reading import START, ReadResult, check_history
 from kvorum.member.wal.snapshot import SnapshotRecord
 
 Identify = Callable[[], Awaitable[BootstrappedCluster]]
@@ -66,10 +68,17 @@ class _Found:
     start: SnapshotRecord
     snapshots: SnapshotFiles
     forced: bool
+    manifest: Manifest
+    was_converted: bool
 
 
 async def restart(
-    config: ServerConfig, loop: asyncio.AbstractEventLoop, places: Directories, identify: Identify
+    config: ServerConfig,
+    loop: asyncio.AbstractEventLoop,
+    places: Directories,
+    identify: Identify,
+    *,
+    manifest: Manifest,
 ) -> Booted:
     """Continue where the member in this directory stopped.
 
@@ -83,19 +92,27 @@ async def restart(
     """
     with ExitStack() as opened:
         # All open files are closed again if one of the checks below fails.
-        found = await _open(config, loop, places, opened)
+        found = await _open(config, loop, places, opened, manifest=manifest)
         # Remains of interrupted downloads and conversions.
         found.snapshots.remove_temporary()
         await _install_received(found)
         cluster = _restore_cluster(config, found)
         applied, term = _read_applied(found)
         _check_agreement(found, applied)
+        check_identity(config, cluster)
         remotes: Sequence[ClusterMember] = ()
         # The first entries count only together with the hard state, which is written after them.
         if applied == 0 and found.start == START and found.log.hard_state == EMPTY_HARD_STATE:
-            storage, remotes = await _begin_again(config, found.wal, cluster, identify)
+            storage, remotes = await _begin_again(config, found, cluster, identify)
         else:
             storage = _fill_storage(config, found, cluster, applied)
+        manifest.update(
+            member_id=cluster.local,
+            cluster_id=cluster.id,
+            converted=(places.snap / GO_FILE_NAME).exists(),
+            # Only --force-new-cluster gets here with a fault, and has accepted the loss.
+            fault=Fault.NONE,
+        )
         opened.pop_all()
     lg.info(
         "restarting local member",
@@ -111,40 +128,63 @@ async def restart(
         wal=found.wal,
         snapshots=found.snapshots,
         storage=storage,
+        manifest=manifest,
         applied=applied,
         term=term,
         snapshot_index=found.start.index,
         remotes=remotes,
+        was_converted=found.was_converted,
     )
 
 
 async def _open(
-    config: ServerConfig, loop: asyncio.AbstractEventLoop, places: Directories, opened: ExitStack
+    config: ServerConfig,
+    loop: asyncio.AbstractEventLoop,
+    places: Directories,
+    opened: ExitStack,
+    *,
+    manifest: Manifest,
 ) -> _Found:
-    """Open the log and the database. If there is only an etcd database, convert it. If there is
-    none, create an empty one and fill it from the log, provided that the log still starts with its
-    first entry."""
-    snapshots = SnapshotFiles(places.snap)
-    no_fsync = config.unsafe_no_fsync
-    if (places.snap / FILE_NAME).exists():
-        # The database comes first, because its lock also keeps other processes away from the other
-        # files.
-        backend = open_backend(config, loop, places.snap)
-        opened.callback(backend.close)
+    """Open the log and the database. If there is only an etcd database, convert it."""
+    snapshots, no_fsync = SnapshotFiles(places.snap), config.unsafe_no_fsync
+    database, go_database = places.snap / FILE_NAME, places.snap / GO_FILE_NAME
+    is_etcds = not database.exists() and go_database.exists() and not manifest.facts.converted
+    if is_etcds:
+        # The log comes first, because etcd locks it.
         wal, log, start = open_newest(places.wal, snapshots, no_fsync=no_fsync)
         opened.callback(wal.close)
-    else:
-        # A directory of etcd, or one whose database was lost.
-        go_database = places.snap / GO_FILE_NAME
-        known = snapshots if go_database.exists() else None
-        wal, log, start = open_newest(places.wal, known, no_fsync=no_fsync)
-        opened.callback(wal.close)
         # In a thread, because this takes a few seconds per gigabyte.
-        if known is not None:
-            await _in_thread(loop, lambda: import_go_database(go_database, places.snap / FILE_NAME))
-        backend = open_backend(config, loop, places.snap)
-        opened.callback(backend.close)
-    return _Found(backend, wal, log, start, snapshots, places.forced.exists())
+        await _in_thread(loop, lambda: import_go_database(go_database, database))
+    elif not database.exists():
+        raise DamagedDatabase(f"the database {database} is missing")
+    # Otherwise, the database comes first, because its lock also keeps other processes away from
+    # the other files.
+    backend = open_backend(config, loop, places.snap, manifest)
+    opened.callback(backend.close)
+    if not is_etcds:
+        with as_damage(backend):
+            is_empty = not read_applied(backend)[0]
+        if is_empty and manifest.facts.log_is_complete:
+            wal, log, start = _open_history(places.wal, database, no_fsync=no_fsync)
+        else:
+            wal, log, start = open_newest(places.wal, snapshots, no_fsync=no_fsync)
+        opened.callback(wal.close)
+    forced = places.forced.exists()
+    return _Found(backend, wal, log, start, snapshots, forced, manifest, is_etcds)
+
+
+def _open_history(
+    wal_path: Path, database: Path, *, no_fsync: bool
+) -> tuple[WAL, ReadResult, SnapshotRecord]:
+    """Open the log at its first entry, to fill an empty database. Raises DamagedDatabase."""
+    try:
+        check_history(wal_path)
+        return *open_log(wal_path, START, unsafe_no_fsync=no_fsync), START
+    except SegmentLocked:
+        raise
+    except WALError as error:
+        why = f"the database {database} is empty, and cannot be rebuilt from the log: {error}"
+        raise DamagedDatabase(why) from error
 
 
 async def _in_thread(loop: asyncio.AbstractEventLoop, work: Callable[[], None]) -> None:
@@ -158,38 +198,9 @@ async def _in_thread(loop: asyncio.AbstractEventLoop, work: Callable[[], None]) 
         raise
 
 
-def open_newest(
-    wal_path: Path, snapshots: SnapshotFiles | None, *, no_fsync: bool
-) -> tuple[WAL, ReadResult, SnapshotRecord]:
-    """Open the log at the latest snapshot that has a record in it, or at its first entry if
-    ``snapshots`` is None.
-
-    Usually, that snapshot is the latest ``.snap`` file, which saves a search through the log. It is
-    a different one if the record of that file did not reach the log, or is above the commit index.
-    In that case, the log is searched for its last valid record, as in etcd.
-    """
-    if snapshots is None:  # there is no database, so all entries are needed to rebuild it
-        try:
-            return *open_log(wal_path, START, unsafe_no_fsync=no_fsync), START
-        except (LogNotFound, EntryGap) as error:
-            raise DamagedDatabase(
-                f"there is no database, and it cannot be rebuilt from the log: {error}"
-            ) from error
-    with suppress(NoSnapshot, SnapshotNotFound):
-        record = SnapshotRecord.of(snapshots.load_newest().metadata)
-        wal, log = open_log(wal_path, record, unsafe_no_fsync=no_fsync)
-        # A snapshot above the commit index was never used. As in etcd, it does not count.
-        if record.index <= log.hard_state.commit:
-            return wal, log, record
-        wal.close()
-    record = latest_snapshot(wal_path)
-    wal, log = open_log(wal_path, record, unsafe_no_fsync=no_fsync)
-    return wal, log, record
-
-
 def _read_applied(found: _Found) -> tuple[Index, Term]:
     """Return the index and term of the last applied entry. Raises DamagedDatabase."""
-    with naming_damage(found.backend):
+    with as_damage(found.backend):
         return read_applied(found.backend)
 
 
@@ -207,8 +218,13 @@ async def _install_received(found: _Found) -> None:
     # The received file is kept until the converted one is in place, so this may also be
     # interrupted.
     converted = path.with_name(f"{TEMPORARY_PREFIX}-{FILE_NAME}")
-    usable = await found.backend.in_thread(lambda: made_usable(path, converted))
-    await found.backend.replace(usable)
+    try:
+        if is_image(path):
+            await found.backend.in_thread(lambda: check_file(path, records=True))
+        usable = await found.backend.in_thread(lambda: made_usable(path, converted))
+        await found.backend.replace(usable)
+    except (CorruptError, BadDataDirectory) as error:
+        raise DamagedDatabase(f"the database {path} from the leader is damaged: {error}") from error
     # Otherwise, the file is not what its name says, and `_check_agreement` will refuse to start.
     if _read_applied(found)[0] >= index:
         found.snapshots.release_dbs(index + 1)
@@ -224,7 +240,7 @@ def _restore_cluster(config: ServerConfig, found: _Found) -> RaftCluster:
     )
     place = found.backend.path
     try:
-        with naming_damage(found.backend, but=(FutureVersion, ValueError)):
+        with as_damage(found.backend, but=(FutureVersion, ValueError)):
             cluster.restore()
             # etcd 3.5.1 to 3.5.19 do not store the promotion of a learner in their member list.
             follow_raft(cluster, read_conf_state(found.backend))
@@ -267,8 +283,7 @@ def _check_agreement(found: _Found, applied: Index) -> None:
     if applied > last:
         raise LostLog(
             f"the log ends at entry {last}, but the database contains the result of entry"
-            f" {applied}: the log was truncated, or belongs to another database. Restore the"
-            " member from a snapshot, or remove it from the cluster and add it again"
+            f" {applied}: the log was truncated, or belongs to another database"
         )
     # As in etcd, the checksum of a record does not cover its type. An entry that is taken for a
     # hard state has its index as the commit index, and its type as the term.
@@ -279,20 +294,24 @@ def _check_agreement(found: _Found, applied: Index) -> None:
             f"the log ends at entry {last} in term {entries[-1].term if entries else 0}, but its"
             f" last state is from term {term} and has the commit index {commit}"
         )
+    path = found.backend.path
     if applied < start:
-        raise BadDataDirectory(
-            f"the database ends at entry {applied}, before the snapshot at entry {start}:"
-            " it does not belong to this log"
+        raise DamagedDatabase(
+            f"the database {path} ends at entry {applied}, before the snapshot at entry {start}"
         )
+    # The log starts at entry 1 also if the member began with the data of a backup.
+    if commit and not (applied or found.was_converted or found.manifest.facts.log_is_complete):
+        raise DamagedDatabase(f"the database {path} is empty")
 
 
 async def _begin_again(
-    config: ServerConfig, wal: WAL, cluster: RaftCluster, identify: Identify
+    config: ServerConfig, found: _Found, cluster: RaftCluster, identify: Identify
 ) -> tuple[MemoryStorage, Sequence[ClusterMember]]:
     """Write the first entries, because the first start was interrupted before it did so. A member
     that joins a cluster writes none: its log stays empty until the leader sends entries."""
+    found.manifest.update(log_is_complete=True)
     # The flags of a member that joins again are those of its first start.
-    if not config.is_new_cluster or (Path(config.data_dir) / JOINING_AGAIN).exists():
+    if not config.is_new_cluster or found.manifest.facts.joined:
         return MemoryStorage(), []
     try:
         who = await identify()
@@ -304,7 +323,7 @@ async def _begin_again(
             "the first start of this member was interrupted, and its configuration has changed"
             " since: start it with the original configuration, or delete the data directory"
         )
-    return begin_log(wal, who.first), who.remotes
+    return begin_log(found.wal, who.first), who.remotes
 
 
 def _fill_storage(

@@ -9,22 +9,29 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from pathlib import Path
 
 from kvorum.common.config import ServerConfig
+from kvorum.common.directories import fsync_directory
 from kvorum.common.log import get_logger
 from kvorum.member.backend import FILE_NAME
 from kvorum.member.bootstrap.begin import begin, holds_entries
 from kvorum.member.bootstrap.names import Names
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.booted import (
-    JOINING_AGAIN,
     Booted,
     BootstrappedCluster,
     Directories,
     log_is_missing,
 )
-from kvorum.member.server.errors import BadDataDirectory, LostLog
+from kvorum.member.server.errors import AlreadyStarted, BadDataDirectory, LostLog
+from kvorum.member.server.repair.manifest import Fault, Manifest
+from kvorum.member.server.repair.startup_check import (
+    REJOIN_REQUEST,
+    check_log_is_usable,
+    undo_failed_rebuild,
+)
 from kvorum.member.server.snapshots.goimport import GO_FILE_NAME
 from kvorum.member.wal.names import exists
 
@@ -51,7 +58,9 @@ async def bootstrap(
     """
     _refuse_home(config)
     places = Directories.make(config)
-    _check_request_to_rejoin(config)
+    manifest = Manifest(Path(config.member_dir))
+    check_log_is_usable(config, manifest)
+    undo_failed_rebuild(places.snap / FILE_NAME, manifest)
 
     async def identify() -> BootstrappedCluster:
         return await _identify(config, http, names or Names())
@@ -68,7 +77,7 @@ async def bootstrap(
         # Each way of starting loads only the modules it needs.
         from kvorum.member.bootstrap.restart import restart
 
-        booted = await restart(config, loop, places, identify)
+        booted = await restart(config, loop, places, identify, manifest=manifest)
     else:
         go_database = places.snap / GO_FILE_NAME
         # This is a directory of etcd without its log. Starting a new cluster here would hide the
@@ -78,27 +87,32 @@ async def bootstrap(
         # Found out first, because the cluster would only say that it knows this member.
         if holds_entries(places.snap / FILE_NAME):
             raise log_is_missing(places.snap / FILE_NAME, places.wal)
-        booted = begin(config, loop, places, await identify())
+        if manifest.facts.member_id:
+            raise LostLog(f"the member has lost both its database and its log in {places.wal}")
+        try:
+            cluster = await identify()
+        except AlreadyStarted:
+            lg.error(
+                "this member has run before, but its data directory is empty. If the data is lost,"
+                " start it with --initial-cluster-state=existing, and the others will replace it",
+                data_dir=config.data_dir,
+            )
+            raise
+        booted = begin(config, loop, places, cluster, manifest=manifest)
+        _finish_rejoining(config, manifest)
     # This comes last, because a start that failed or was interrupted may be repeated with the same
     # flag.
     places.remember(forced=config.force_new_cluster)
     return booted
 
 
-def _check_request_to_rejoin(config: ServerConfig) -> None:
-    """Raise LostLog if an operator has written the other members' peer URLs to `JOINING_AGAIN`: see
-    `kvorum.member.bootstrap.rejoin`."""
-    mark = Path(config.data_dir) / JOINING_AGAIN
-    others = mark.read_text().split() if mark.exists() else []
-    if any(str(url) in others for url in config.initial_advertise_peer_urls):
-        # The command was pasted on the wrong machine, whose data the cluster may depend on.
-        lg.warn("ignored a request to join again that is for another member", path=str(mark))
-        mark.unlink()
-    elif others:
-        raise LostLog(
-            f"{mark} requests that the member join its cluster again; to keep its data instead,"
-            " delete that file"
-        )
+def _finish_rejoining(config: ServerConfig, manifest: Manifest) -> None:
+    """Delete the request to join again, now that the new member has a log."""
+    request = Path(config.data_dir) / REJOIN_REQUEST
+    if request.exists():
+        manifest.update(last_fault=Fault.LOG_LOST, last_repair=time.time(), is_copy=True)
+        request.unlink()
+        fsync_directory(request.parent)
 
 
 def _refuse_home(config: ServerConfig) -> None:
@@ -116,8 +130,6 @@ def _refuse_home(config: ServerConfig) -> None:
 async def _identify(config: ServerConfig, http: HttpClient, names: Names) -> BootstrappedCluster:
     """Return the ids and the cluster of a member that has no data yet."""
     if config.is_new_cluster:
-        if (Path(config.data_dir) / JOINING_AGAIN).exists():
-            raise LostLog("joining the cluster again was interrupted")
         from kvorum.member.bootstrap.new_cluster import new_cluster
 
         return await new_cluster(config, http, names)

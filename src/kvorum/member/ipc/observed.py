@@ -164,3 +164,5 @@ class Status(NamedTuple):
     contacts: dict[MemberID, tuple[bool, float]]
     """For each member: whether there is a connection to it, and the seconds since it last acted as
     this member's leader or follower. These are negative if it never has."""
+    integrity: bytes = b""
+    """An encoded ``insightpb.Integrity``."""

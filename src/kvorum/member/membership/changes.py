@@ -47,9 +47,21 @@ def updating(member: ClusterMember) -> ConfChange:
     return ConfChange(ConfChangeType.UPDATE_NODE, member.id, member.to_json())
 
 
-def removing(member: MemberID) -> ConfChange:
-    """Return the change that removes a member."""
-    return ConfChange(ConfChangeType.REMOVE_NODE, member)
+def removing(member: MemberID, successor: ClusterMember | None = None) -> ConfChange:
+    """Return the change that removes a member. A ``successor`` is added by a later change, and is
+    recorded until then. etcd ignores the context of a removal."""
+    context = b"" if successor is None else successor.to_json()
+    return ConfChange(ConfChangeType.REMOVE_NODE, member, context)
+
+
+def successor_of(change: ConfChange) -> ClusterMember | None:
+    """Return the member that is meant to replace the one that a change removes, if any."""
+    if change.type is not ConfChangeType.REMOVE_NODE or not change.context:
+        return None
+    try:
+        return ClusterMember.from_json(change.context)
+    except ValueError:
+        return None
 
 
 def is_promotion(change: ConfChange) -> bool:

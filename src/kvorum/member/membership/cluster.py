@@ -6,6 +6,7 @@ Every change comes from the raft log, so all members have the same list at the s
 from __future__ import annotations
 
 from collections.abc import Container, Iterable
+from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.jsontext import go_json, parse_json
@@ -13,6 +14,9 @@ from kvorum.common.types import Buckets, MemberID
 from kvorum.member.membership.member import ClusterMember
 from kvorum.member.membership.version import OWN, parse_version
 from kvorum.version import ETCD_VERSION
+
+_PENDING: Final = b"kvorumPendingMember"
+"""`kvorum.member.backend.bucket.PENDING_MEMBER`."""
 
 
 class FutureVersion(ValueError):
@@ -44,6 +48,9 @@ class RaftCluster:
 
     IDs in ``removed`` are never added again, because a removed member that is still running must
     not rejoin.
+
+    ``pending`` is a member that has yet to be added in the place of one that was just removed. Any
+    other change of the members cancels this.
     """
 
     def __init__(
@@ -54,6 +61,7 @@ class RaftCluster:
         self.max_learners = max_learners
         self.members: dict[MemberID, ClusterMember] = {}
         self.removed: set[MemberID] = set()
+        self.pending: ClusterMember | None = None
         self.version = ""
         self.downgrade_target = ""
         self._backend = backend
@@ -72,6 +80,9 @@ class RaftCluster:
         # The keys are IDs in hex, as in etcd. The values have no meaning.
         for key, _ in self._backend.range("members_removed", b"", None):
             self.removed.add(MemberID(int(key, 16)))
+        pending = self._backend.get("meta", _PENDING)
+        # A restore from this database starts a new cluster, which has removed nobody.
+        self.pending = ClusterMember.from_json(pending) if pending and self.removed else None
         version = (self._backend.get("cluster", b"clusterVersion") or b"").decode()
         # Check the version before using it, because a member that is too old must not start.
         if version:
@@ -208,6 +219,14 @@ class RaftCluster:
         self._backend.delete("members", _hex(member))
         # This is etcd's value. Only the key matters.
         self._backend.put("members_removed", _hex(member), b"removed")
+
+    def set_pending(self, member: ClusterMember | None) -> None:
+        """Store ``pending``. Call this after every change of the members."""
+        if member is not None:
+            self._backend.put("meta", _PENDING, member.to_json())
+        elif self._backend.get("meta", _PENDING) is not None:
+            self._backend.delete("meta", _PENDING)
+        self.pending = member
 
     def set_attributes(self, member: MemberID, name: str, client_urls: Iterable[str]) -> None:
         """Store the name and client URLs that a member has published.

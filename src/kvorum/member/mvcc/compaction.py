@@ -23,8 +23,14 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.common import failpoint
-from kvorum.member.backend import Bucket, RevisionReader, SortedRevisions, ViewLostError
+from kvorum.common import errors, failpoint
+from kvorum.member.backend import (
+    Bucket,
+    CorruptRecord,
+    RevisionReader,
+    SortedRevisions,
+    ViewLostError,
+)
 from kvorum.member.mvcc.hash import HashSpec, hash_records
 from kvorum.member.mvcc.revision import FINISHED, before, is_tombstone, rev_key
 
@@ -102,14 +108,9 @@ class Compaction:
         """
         backend = self._store.backend
         if self._hashed and not self.abandoned:
-            # If no keys are kept, all records count. This is a quirk of etcd: see hash.py.
-            gone = self._gone if await self._keeps_any() else None
-            spec = HashSpec(self.rev, self._previous, gone=gone)
-            value = await backend.read_committed(lambda view: hash_records(view, spec))
-            # A snapshot from a leader may have replaced the content while the hash was being
-            # computed.
-            if not self.abandoned:
-                self._store.keep_hash(value)
+            # The hash is optional, and must not keep a compaction from deleting a damaged record.
+            with suppress(CorruptRecord, errors.DamagedRecord):
+                await self._keep_hash()
         await backend.commit()  # the size of batches is based on the committed records
         while True:
             with timed():
@@ -125,6 +126,15 @@ class Compaction:
         with suppress(ViewLostError):
             if not self.abandoned:
                 await self._store.indexer.forget(self.rev)
+
+    async def _keep_hash(self) -> None:
+        # If no keys are kept, all records count. This is a quirk of etcd: see hash.py.
+        gone = self._gone if await self._keeps_any() else None
+        spec = HashSpec(self.rev, self._previous, gone=gone)
+        value = await self._store.backend.read_committed(lambda view: hash_records(view, spec))
+        # A snapshot from a leader may have replaced the content while the hash was being computed.
+        if not self.abandoned:
+            self._store.keep_hash(value)
 
     async def _keeps_any(self) -> bool:
         """Whether any revision up to ``rev`` is kept.

@@ -157,6 +157,24 @@ class LayeredIndex:
         found = self._older(rev)
         return None if not found or is_dead(found) else revision(found)
 
+    def knows(self, key: bytes, rev: RevKey, compacted: int) -> bool:
+        """Whether the index accounts for a record of a key. Of the revisions up to ``compacted``,
+        it only has to know that they are not the newest."""
+        found, is_delete = self._find(key), len(rev) > REV_KEY_LEN
+        if main_of(rev) <= compacted:
+            return is_delete if found is None else found[:REV_KEY_LEN] >= rev[:REV_KEY_LEN]
+        if found is None:
+            return False
+        then = as_of(found, rev[:REV_KEY_LEN] + b"\xff", self._older)
+        return then is None if is_delete else then == rev
+
+    def lease_of(self, key: bytes) -> int:
+        """Return the lease of a key, or 0 if it has none."""
+        for layer in (self._new, self._old):
+            if key in layer.leased:
+                return layer.leased[key]
+        return 0 if self.stored is None else self.stored.lease_of(key)
+
     def is_reborn(self, rev: RevKey) -> bool:
         """Whether a revision is a put of a key that was deleted earlier in the same transaction."""
         found = self._older(rev)

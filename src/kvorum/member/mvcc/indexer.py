@@ -104,23 +104,24 @@ class Indexer:
 
     # Startup
 
-    def restore(self, finished: int) -> None:
+    def restore(self, finished: int, scheduled: int) -> None:
         """Open the index of the store, and read the records that it lacks.
 
-        `finished` is the revision of the last compaction that has deleted records.
+        `finished` is the revision of the last compaction that has deleted all its records, and
+        `scheduled` that of the last one that may have deleted some.
         """
         try:
-            self._restore(finished)
+            self._restore(finished, scheduled)
         except (Mismatch, DamagedFile) as error:
             lg.warn("the index does not match the database", error=str(error))
             self._begin_anew()
-            self._restore(finished)
+            self._restore(finished, scheduled)
         self._file.spare.unlink(missing_ok=True)
 
-    def _restore(self, finished: int) -> None:
+    def _restore(self, finished: int, scheduled: int) -> None:
         ownership = decode(self._backend.get(Bucket.META, INDEX_OWNER))
         self._owner = ownership.id
-        self._read(self._opened(finished, ownership), finished)
+        self._read(self._opened(finished, ownership), finished, scheduled)
         self._store.attach_keys()
         self._change_owner()
 
@@ -189,12 +190,13 @@ class Indexer:
         self._store.index = LayeredIndex()
         self._store.largest = 0
 
-    def _read(self, last: bytes, finished: int) -> None:
-        """Read the records after the revision `last`."""
-        store = self._store
-        records = self._backend.scan(Bucket.KEY, last + b"\0" if last else b"")
+    def _read(self, last: bytes, finished: int, scheduled: int) -> None:
+        """Read the records after the revision `last`. Raises CorruptError if some are missing."""
+        store, count = self._store, 0
+        records = store.records_after(last, store.rev, max(finished, scheduled))
         with _no_collection():
             while chunk := list(islice(records, _CHUNK)):
+                count += len(chunk)
                 store.largest = max(store.largest, store.index.replay(chunk, doubted=bool(last)))
                 if store.index.changes >= MADE_AT_ONCE:
                     rev, record = chunk[-1]
@@ -203,6 +205,9 @@ class Indexer:
                     reached = Reached(RevKey(rev), _crc(record), main, store.largest, self._owner)
                     self._write_now(reached)
                     self._tell(main_of(rev))
+        # An index without these records would hide that their keys are lost.
+        if not last and count < self._backend.count_revisions():
+            raise self._backend.broken("some of its records are missing")
 
     def _tell(self, main: int) -> None:
         newest = main_of(self._backend.last_revision() or b"")

@@ -10,12 +10,12 @@ from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.pb import mvccpb
-from kvorum.common.types import Revision, RevKey
+from kvorum.common.types import Item, Revision, RevKey
 from kvorum.member.backend import Bucket
 from kvorum.member.backend.reading import BackendReader
 from kvorum.member.mvcc.index import LayeredIndex
 from kvorum.member.mvcc.kv import clipped, key_of
-from kvorum.member.mvcc.revision import FINISHED, SCHEDULED, before, main_of
+from kvorum.member.mvcc.revision import FINISHED, SCHEDULED, before, follows, main_of
 
 Change = tuple[RevKey, bytes, bytes, RevKey | None]
 """A change of one key: (revision, key, record, previous live revision or None).
@@ -125,12 +125,13 @@ class StoreReader:
     def get(self, key: bytes) -> bytes | None:
         """Return the current record of a key, or None if it does not exist."""
         rev = self.index.live(key)
-        return None if rev is None else self.reader.get_revision(rev)
+        return None if rev is None else self.record(rev)
 
     def size_of(self, key: bytes) -> int:
-        """Return the size of a key's current record in bytes, or 0 if the key does not exist."""
+        """Return the size of a key's current record in bytes, or 0 if the key does not exist or
+        its record is damaged."""
         rev = self.index.live(key)
-        return 0 if rev is None else len(self.reader.need_revision(rev))
+        return 0 if rev is None else len(self.reader.intact_revision(rev) or b"")
 
     def range_kvs(self, key: bytes, end: bytes, *, limit: int = 0, rev: int = 0) -> RangeResult:
         """Return the records of a range at a revision (0 or less: now), at most `limit` (0 or less:
@@ -207,10 +208,6 @@ class StoreReader:
             step = max(1, (LARGE - size) * len(records) // (2 * size))
         return records
 
-    def covers(self, main: int) -> bool:
-        """Whether the store has everything that happened at a revision."""
-        return self.compact_rev < main <= self.rev
-
     def _readable(self, rev: int) -> int:
         """Return the main revision at which to read if `rev` was requested."""
         if rev > self.rev:
@@ -241,5 +238,19 @@ class StoreReader:
         The last element of each change, the previous revision, is always None. Finish the iteration
         before anything is written, and before the event loop continues.
         """
-        for rev, record in self.reader.scan(Bucket.KEY, before(first), before(last + 1)):
+        # This sorts after all revisions of the transaction before ``first``.
+        previous = before(first - 1) + b"\xff" if first > 0 else b""
+        for rev, record in self.records_after(previous, last, self.compact_rev):
             yield RevKey(rev), key_of(record), record, None
+
+    def records_after(self, previous: bytes, last: int, compacted: int) -> Iterator[Item]:
+        """Iterate over the records after the revision ``previous``, up to the main revision
+        ``last``. Raises CorruptError if any are missing that are newer than ``compacted``."""
+        start = previous + b"\0" if previous else b""
+        for item in self.reader.scan(Bucket.KEY, start, before(last + 1)):
+            if not follows(previous, item[0], compacted):
+                raise self.reader.broken(f"records are missing before revision {main_of(item[0])}")
+            previous = item[0]
+            yield item
+        if max(main_of(previous), compacted, 1) < min(last, self.rev):
+            raise self.reader.broken(f"records are missing after revision {main_of(previous)}")

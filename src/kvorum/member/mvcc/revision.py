@@ -63,6 +63,16 @@ def main_of(key: bytes) -> Revision:
     return cast(Revision, int.from_bytes(key[:8], "big"))
 
 
+def follows(previous: bytes, rev: bytes, compacted: int) -> bool:
+    """Whether ``rev`` can be the next record after ``previous``, which may be empty. Revisions are
+    consecutive, except where a compaction at ``compacted`` has deleted some."""
+    main, last = int.from_bytes(rev[:8], "big"), int.from_bytes(previous[:8], "big")
+    if rev <= previous or main > max(last, compacted, 1) + 1:
+        return False
+    sub = int.from_bytes(previous[9:REV_KEY_LEN], "big") + 1 if main == last else 0
+    return main <= compacted or int.from_bytes(rev[9:REV_KEY_LEN], "big") == sub
+
+
 def before(main: int) -> bytes:
     """Return the boundary before a transaction.
 

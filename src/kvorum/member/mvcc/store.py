@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 from kvorum.common import errors, failpoint
 from kvorum.common.types import LeaseID, Revision
-from kvorum.member.backend import Backend, Bucket, SortedRevisions, ViewLostError
+from kvorum.member.backend import Backend, Bucket, CorruptRecord, SortedRevisions, ViewLostError
 from kvorum.member.mvcc.compaction import Compaction
 from kvorum.member.mvcc.hash import HashSpec, KeyValueHash, hash_records
 from kvorum.member.mvcc.index import PAGE, TO_THE_END, Deletion, LayeredIndex
@@ -132,10 +132,6 @@ class Store(StoreReader):
         store's content was replaced."""
         self.writing = False
         """Whether a `WriteTxn` is open."""
-        self.applying = False
-        """Whether entries of the log are being applied, which all members must do alike."""
-        self.is_incomplete = False
-        """Whether the response to the current request lacks a record that is damaged."""
         self.largest = 0
 
     def restore(self) -> None:
@@ -146,7 +142,7 @@ class Store(StoreReader):
         """
         self._reset()
         finished, scheduled = self.read_marks()
-        self.indexer.restore(finished)
+        self.indexer.restore(finished, scheduled)
         # If the last compaction did not finish, it is scheduled again.
         if scheduled > max(finished, 0):  # etcd does not resume a compaction at 0
             self.compact(scheduled)
@@ -253,13 +249,16 @@ class Store(StoreReader):
 
         If the hash of a compaction at `rev` is saved, this returns it. Its ``compact_rev`` is
         the revision of the previous compaction. Raises errors.Compacted if `rev` is lower than the
-        compaction revision, and errors.FutureRev if it is higher than the newest revision.
+        compaction revision, errors.FutureRev if it is higher than the newest revision, and
+        errors.DamagedRecord.
         """
         while True:
             try:
                 return await self._hash_kv(rev)
             except ViewLostError:
                 continue  # the file had to grow; its size doubles each time, so this ends
+            except CorruptRecord as error:
+                await self.backend.until_repaired(error)
 
     async def _hash_kv(self, rev: int) -> tuple[KeyValueHash, Revision]:
         # As in etcd, a saved hash is returned even if its revision has since been compacted.

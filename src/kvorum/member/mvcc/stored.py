@@ -180,6 +180,21 @@ class StoredIndex:
         rows = self._tables[HELD].rows(first, None if after == _FIRST else after, _ALL)
         return [loaded_item(*row)[0][len(first) :] for row in zip(*rows, strict=True)]
 
+    def lease_of(self, key: bytes) -> int:
+        """Return the lease of a key, or 0 unless both tables of leases have it."""
+        lease = self._tables[LEASED].get(_place(key))
+        if lease is None or self._tables[HELD].get(stored_key(lease + key)) is None:
+            return 0
+        return int.from_bytes(lease, "big", signed=True)
+
+    def attachments(self, start: bytes, size: int) -> tuple[list[tuple[int, bytes]], bytes | None]:
+        """Return up to ``size`` pairs of a lease and an attached key, and where to continue (None:
+        at the end)."""
+        places, values = self._tables[HELD].rows(start, None, size)
+        rows = [loaded_item(*row)[0] for row in zip(places, values, strict=True)]
+        pairs = [(int.from_bytes(row[:8], "big", signed=True), row[8:]) for row in rows]
+        return pairs, places[-1] + b"\0" if len(places) == size else None
+
     # Startup
 
     def reached(self) -> list[Reached]:

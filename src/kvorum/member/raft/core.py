@@ -20,6 +20,7 @@ from kvorum.member.raft.types import (
     NO_INDEX,
     NONE,
     Entry,
+    EntryID,
     HardState,
     Message,
     MsgType,
@@ -67,6 +68,9 @@ class Raft:
         self.lead_transferee = NONE
         # Whether this member's last campaign was requested by the previous leader.
         self.was_asked_to_lead = False
+        # This member does not help to elect a candidate, including itself, whose log ends before
+        # this entry. It is set if the member may have lost entries that other members have.
+        self.min_last_entry = EntryID(Term(0), NO_INDEX)
         # Messages that can be sent immediately, without waiting for the disk.
         self.msgs: list[Message] = []
         # Messages that wait until everything that is currently unstable is durable. A leader sends
@@ -209,11 +213,13 @@ class Raft:
     # --- questions
 
     def promotable(self) -> bool:
-        """Whether this member can campaign: it must be a voter, and not be waiting for a snapshot
-        to be stored."""
+        """Whether this member can campaign: it must be a voter, not be waiting for a snapshot to be
+        stored, and have ``min_last_entry`` unless it is the only voter."""
         # A removed member has no progress.
         own = self.tracker.progress.get(self.id)
-        return own is not None and not own.is_learner and self.log.unstable_snapshot is None
+        if own is None or own.is_learner or self.log.unstable_snapshot is not None:
+            return False
+        return self.log.last_id() >= self.min_last_entry or len(self.tracker.config.voters) == 1
 
     def committed_in_term(self) -> bool:
         """Whether an entry of the current term is committed.

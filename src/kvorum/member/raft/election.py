@@ -156,7 +156,8 @@ def on_vote_request(r: Raft, m: Message) -> None:
         or (m.type is MsgType.PRE_VOTE and m.term > r.term)
     )
     response = _RESPONSE[m.type]
-    if not (may_vote and r.log.is_up_to_date(EntryID(m.log_term, m.index))):
+    last = EntryID(m.log_term, m.index)
+    if not (may_vote and r.log.is_up_to_date(last) and last >= r.min_last_entry):
         r.logger.info(describe_request(r, m, "rejected"))
         # The rejection carries this member's term. If that is newer than the candidate's term, it
         # makes the candidate a follower.

@@ -47,7 +47,6 @@ from kvorum.member.server.cluster.lease_forward import Leases
 from kvorum.member.server.cluster.members import MemberChanges
 from kvorum.member.server.cluster.peer_hashes import PeerHashes
 from kvorum.member.server.cluster.peerlist import PeerList
-from kvorum.member.server.cluster.promises import Promises
 from kvorum.member.server.cluster.to_leader import ToLeader
 from kvorum.member.server.cluster.versions import ClusterVersion, MemberVersions
 from kvorum.member.server.consensus.catchup import CatchUp
@@ -65,7 +64,12 @@ from kvorum.member.server.kv.quota import Quota
 from kvorum.member.server.kv.times import WriteTimes
 from kvorum.member.server.parts import Consensus, MemberState, Peers, ServerParts, Upkeep, Users
 from kvorum.member.server.reactions import Reactions
-from kvorum.member.server.reading import reading
+from kvorum.member.server.repair.checkpoints import Checkpoints
+from kvorum.member.server.repair.peer_requests import PeerClient
+from kvorum.member.server.repair.records import RecordRepairer
+from kvorum.member.server.repair.service import RepairService
+from kvorum.member.server.repair.startup_check import as_damage, check_small_store, remove_marker
+from kvorum.member.server.repair.table_digest import TableDigest
 from kvorum.member.server.sidecar.process import Sidecar
 from kvorum.member.server.sidecar.questions import Questions
 from kvorum.member.server.sidecar.reports import Reporter
@@ -77,7 +81,6 @@ from kvorum.member.server.upkeep.compaction import Compactions
 from kvorum.member.server.upkeep.expiry import LeaseExpiry, LeaseTimes
 from kvorum.member.server.upkeep.indexing import Indexing
 from kvorum.member.server.upkeep.late import LateCalls
-from kvorum.member.server.upkeep.mending import Mending
 from kvorum.member.server.upkeep.metrics import BatchMetrics
 from kvorum.member.server.upkeep.nospace import NoSpaceAlarm
 from kvorum.member.server.upkeep.publisher import Publisher
@@ -170,12 +173,13 @@ def make_state(given: Surroundings, wake_watches: Callable[[], None]) -> MemberS
         metrics=given.telemetry.lease,
     )
     store, alarms = Store(backend, lessor), AlarmStore(backend)
-    # This comes before anything is read.
-    mending = Mending(store, cluster, given.http)
-    with reading(backend):
+    with ExitStack() as reading, as_damage(backend):
+        reading.callback(remove_marker, backend.path)
+        digest = TableDigest(backend)
         # Leases before keys: the store attaches each key to its lease as it reads it.
         lessor.restore(value for _, value in backend.range("lease", b"", None))
         store.restore()
+        check_small_store(store)
         auth = AuthStore(backend, lambda clear: hash_password(clear, config.bcrypt_cost))
         auth.restore()
         alarms.restore()
@@ -188,6 +192,9 @@ def make_state(given: Surroundings, wake_watches: Callable[[], None]) -> MemberS
         fragment_bytes=config.max_request_bytes + GRPC_OVERHEAD,
         progress_interval=config.watch_progress_notify_interval,
     )
+    records = RecordRepairer(store, cluster, PeerClient(given.http, cluster.id))
+    long_reads = LongReads(store, header, given.loop)
+    long_reads.when_repaired = records.when_repaired
     return MemberState(
         backend=backend,
         cluster=cluster,
@@ -209,8 +216,9 @@ def make_state(given: Surroundings, wake_watches: Callable[[], None]) -> MemberS
             wake=wake_watches,
             now=given.loop.time(),
         ),
-        long_reads=LongReads(store, header, given.loop),
-        mending=mending,
+        long_reads=long_reads,
+        records=records,
+        digest=digest,
     )
 
 
@@ -313,7 +321,6 @@ def make_peers(given: Surroundings, state: MemberState, consensus: Consensus) ->
         source=source,
         installer=installer,
         host=host,
-        promises=Promises(raft, cluster),
         departures=Departures(cluster, raft.transport.active_since, loop.time),
     )
 
@@ -476,6 +483,7 @@ def let_follow(given: Surroundings, parts: ServerParts, reporter: Reporter) -> N
         upkeep.metrics,
         upkeep.snapshots,
         # These come last, because nothing waits for them.
+        parts.repair.checkpoints,
         reporter.writes,
         reporter,
     )
@@ -489,6 +497,7 @@ def let_follow(given: Surroundings, parts: ServerParts, reporter: Reporter) -> N
         upkeep.compactions,
         parts.peers.list,
         parts.cluster_work,
+        parts.repair,
     )
     given.reactions.sync_listeners.append(reporter.synced)
     given.reactions.leader_listeners.append(reporter.leader_changed)
@@ -534,9 +543,7 @@ def make_sidecar(given: Surroundings, parts: ServerParts) -> tuple[Reporter, Sid
         open_there=lambda: sidecar.ask("open files"),
     )
     cluster = parts.state.cluster
-    mending = parts.state.mending
-    mending.tell = reporter.mended
-    given.telemetry.server.repaired.follow(lambda: mending.mended)
+    parts.state.records.on_repaired = reporter.mended
     sidecar = Sidecar(
         reporter,
         first=(pickle.dumps(given.config), (cluster.local, cluster.id, given.unix_time())),
@@ -566,6 +573,49 @@ def make_corruption_checks(
         interval=config.corrupt_check_time,
         compact_interval=config.compact_hash_check_time if compact else 0.0,
     )
+
+
+def make_repair(
+    given: Surroundings,
+    state: MemberState,
+    consensus: Consensus,
+    *,
+    host: PeerHost,
+    members: MemberChanges,
+    corruption: CorruptionChecks,
+) -> RepairService:
+    """Create the parts that detect and repair damage."""
+    applier, metrics = consensus.applier, given.telemetry.server
+    checkpoints = Checkpoints(
+        state.digest,
+        applier,
+        revision=lambda: state.store.rev,
+        new_epoch=lambda: given.chance.getrandbits(53),
+    )
+    repair = RepairService(
+        config=given.config,
+        manifest=given.booted.manifest,
+        store=state.store,
+        cluster=state.cluster,
+        alarms=state.alarms,
+        raft=consensus.raft,
+        reads=consensus.reads,
+        members=members,
+        host=host,
+        checkpoints=checkpoints,
+        records=state.records,
+        peers=PeerClient(given.http, state.cluster.id),
+        tasks=given.reactions.tasks,
+        unix_time=given.unix_time,
+        raise_alarm=corruption.raise_alarm,
+        failed=given.reactions.failed,
+    )
+    if given.booted.was_converted:
+        repair.record_baseline()
+    metrics.repaired.follow(lambda: state.records.repaired)
+    metrics.agreed.follow(lambda: repair.agreed)
+    metrics.scrubbed.follow(lambda: repair.manifest.facts.last_scrub)
+    return repair
 
 
 def _persists_checkpoints(config: ServerConfig, cluster: RaftCluster) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from kvorum.common.config import ServerConfig
 from kvorum.common.directories import fsync_directory
@@ -21,14 +21,11 @@ from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import NO_INDEX, NO_TERM
 from kvorum.member.server.errors import BadDataDirectory, DamagedDatabase, LostLog
-from kvorum.member.server.reading import check_last_start, done
+from kvorum.member.server.repair.manifest import Manifest
+from kvorum.member.server.repair.startup_check import check_files, remove_marker
 from kvorum.member.snap.snapshotter import SnapshotFiles
 from kvorum.member.wal.files import PRIVATE_DIRECTORY
 from kvorum.member.wal.log import WAL
-
-JOINING_AGAIN: Final = "joining-again"
-"""A file in the data directory that exists while the member joins again after it has lost its log.
-It is deleted when the member is a voter."""
 
 lg = get_logger()
 
@@ -41,7 +38,8 @@ class Booted:
     contains the entries after it, which are applied (again) once they are known to be committed.
     ``snapshot_index`` is that of the snapshot at the start of the log, and never exceeds
     ``applied``. ``remotes`` are the members of a cluster that this member joins. The transport
-    connects to them before the member list arrives through the log.
+    connects to them before the member list arrives through the log. ``was_converted`` is whether
+    this start has taken the directory over from etcd.
     """
 
     cluster: RaftCluster
@@ -49,10 +47,12 @@ class Booted:
     wal: WAL
     snapshots: SnapshotFiles
     storage: MemoryStorage
+    manifest: Manifest
     remotes: Sequence[ClusterMember] = ()
     applied: Index = NO_INDEX
     term: Term = NO_TERM
     snapshot_index: Index = NO_INDEX
+    was_converted: bool = False
 
 
 class BootstrappedCluster(NamedTuple):
@@ -145,12 +145,14 @@ def _make_directory(directory: Path) -> None:
         raise BadDataDirectory(f"cannot write to {directory}")
 
 
-def open_backend(config: ServerConfig, loop: asyncio.AbstractEventLoop, snap: Path) -> Backend:
+def open_backend(
+    config: ServerConfig, loop: asyncio.AbstractEventLoop, snap: Path, manifest: Manifest
+) -> Backend:
     """Open the member's database, or create it if it does not exist. Raises DamagedDatabase,
     BackendError."""
     path = snap / FILE_NAME
     # Before anything is read, because LMDB may crash the process at a damaged page.
-    check_last_start(path)
+    check_files(path, manifest)
     try:
         return Backend(
             path,
@@ -161,7 +163,7 @@ def open_backend(config: ServerConfig, loop: asyncio.AbstractEventLoop, snap: Pa
         )
     except BackendError as error:
         # The failure is reported, so the next start does not have to look for one.
-        done(path)
+        remove_marker(path)
         if isinstance(error, CorruptError):
             raise DamagedDatabase(str(error)) from error
         raise
@@ -171,6 +173,6 @@ def log_is_missing(database: Path, wal: Path) -> LostLog:
     """Return the error for a database without its log. The member must not start a new log, because
     it would forget votes and entries that the other members have counted."""
     return LostLog(
-        f"{database} contains a database, but there is no log in {wal}: restore the log,"
-        " pass its directory as --wal-dir, or start with an empty data directory"
+        f"{database} contains a database, but there is no log in {wal}. If the log is elsewhere,"
+        " pass its directory as --wal-dir"
     )

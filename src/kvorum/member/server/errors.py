@@ -5,7 +5,15 @@ from __future__ import annotations
 from typing import Final
 
 from kvorum.common.net.urls import URL
-from kvorum.member.wal.errors import BrokenSequence, CorruptLog, LogNotFound, SnapshotNotFound
+from kvorum.member.backend import CorruptError
+from kvorum.member.wal.errors import (
+    BrokenSequence,
+    CorruptLog,
+    LogNotFound,
+    SnapshotMismatch,
+    SnapshotNotFound,
+    UnexpectedEOF,
+)
 
 TOO_MANY_LEARNERS: Final = "membership: too many learner members in cluster"
 """etcd's message for a member that starts and finds more learners than ``--max-learners``. Clients
@@ -29,23 +37,30 @@ class BadDataDirectory(StartError):
 
 
 class DamagedDatabase(BadDataDirectory):
-    """Raised when the database file is damaged. The message explains how to recover the member."""
+    """Raised when a start finds the database missing, empty, outdated or damaged."""
 
-    def __init__(self, what: str) -> None:
-        """``what`` names the damaged file, and says how the damage was detected."""
-        super().__init__(
-            f"{what}. If the cluster has other members, no data is lost: remove this member, "
-            "empty its data directory, and add it again. If this is the only member, restore a "
-            "backup; everything written since then is lost. To see which data can still be read, "
-            "run `kvorumutl verify` with the data directory"
-        )
+
+class DivergedDatabase(CorruptError):
+    """Raised when a running member finds that its data differs from that of the majority."""
+
+
+class IncompleteLog(CorruptError):
+    """Raised when a database that is being rebuilt turns out to lack data that predates the log."""
 
 
 class LostLog(BadDataDirectory):
     """Raised when the log lacks entries that this member has acknowledged."""
 
 
-LOST_LOG: Final = (CorruptLog, BrokenSequence, LogNotFound, SnapshotNotFound, LostLog)
+LOST_LOG: Final = (
+    CorruptLog,
+    BrokenSequence,
+    LogNotFound,
+    SnapshotMismatch,
+    SnapshotNotFound,
+    UnexpectedEOF,
+    LostLog,
+)
 """What a start raises if the log may lack something that this member has acknowledged."""
 
 

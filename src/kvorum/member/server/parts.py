@@ -20,7 +20,6 @@ from kvorum.member.server.cluster.departures import Departures
 from kvorum.member.server.cluster.heartbeats import HeartbeatWatch
 from kvorum.member.server.cluster.host import PeerHost
 from kvorum.member.server.cluster.peerlist import PeerList
-from kvorum.member.server.cluster.promises import Promises
 from kvorum.member.server.consensus.proposer import Caller, Proposer
 from kvorum.member.server.consensus.raftnode import RaftNode
 from kvorum.member.server.consensus.reads import LinearizableReads
@@ -29,6 +28,9 @@ from kvorum.member.server.kv.header import HeaderWriter
 from kvorum.member.server.kv.longreads import LongReads
 from kvorum.member.server.kv.permissions import Permissions
 from kvorum.member.server.kv.quota import Quota
+from kvorum.member.server.repair.records import RecordRepairer
+from kvorum.member.server.repair.service import RepairService
+from kvorum.member.server.repair.table_digest import TableDigest
 from kvorum.member.server.snapshots.install import SnapshotInstaller
 from kvorum.member.server.snapshots.sending import SnapshotSource
 from kvorum.member.server.snapshots.snapshotter import SnapshotTaker
@@ -37,7 +39,6 @@ from kvorum.member.server.upkeep.compaction import Compactions
 from kvorum.member.server.upkeep.expiry import LeaseExpiry
 from kvorum.member.server.upkeep.indexing import Indexing
 from kvorum.member.server.upkeep.late import LateCalls
-from kvorum.member.server.upkeep.mending import Mending
 from kvorum.member.server.upkeep.metrics import BatchMetrics
 from kvorum.member.server.upkeep.nospace import NoSpaceAlarm
 from kvorum.member.server.upkeep.publisher import Publisher
@@ -64,7 +65,8 @@ class MemberState(NamedTuple):
     header: HeaderWriter
     hub: WatchHub
     long_reads: LongReads
-    mending: Mending
+    records: RecordRepairer
+    digest: TableDigest
 
     def reply(self, caller: Caller, answer: Message | bytes) -> None:
         """Reply to a caller, with the current revision in the response header."""
@@ -92,7 +94,6 @@ class Peers(NamedTuple):
     source: SnapshotSource
     installer: SnapshotInstaller
     host: PeerHost
-    promises: Promises
     departures: Departures
 
 
@@ -128,3 +129,4 @@ class ServerParts(NamedTuple):
     upkeep: Upkeep
     cluster_work: ClusterWork
     users: Users
+    repair: RepairService

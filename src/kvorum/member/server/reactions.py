@@ -17,7 +17,7 @@ from kvorum.common.errors import Report
 from kvorum.common.log import get_logger
 from kvorum.common.telemetry import DiskMetrics
 from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.backend import CorruptError
+from kvorum.member.backend import CorruptRecord
 from kvorum.member.mvcc.indexer import MAX_WAITING
 from kvorum.member.raft.types import NONE, ConfState, Message, Snapshot
 from kvorum.member.server.apply.confchange import follow_raft
@@ -25,7 +25,6 @@ from kvorum.member.server.apply.meta import read_applied, write_applied, write_c
 from kvorum.member.server.consensus.applied import Applied, Feed
 from kvorum.member.server.errors import BadDataDirectory, MemberRemoved
 from kvorum.member.server.parts import ServerParts
-from kvorum.member.server.reading import suspect
 from kvorum.member.server.snapshots.snapshotter import MEMORY_COUNT
 from kvorum.member.server.tasks import Tasks
 from kvorum.member.server.upkeep.steps import LEAST
@@ -76,6 +75,7 @@ class Reactions:
         """Connect all parts, once they exist."""
         self._state, self._consensus, self._peers = parts.state, parts.consensus, parts.peers
         self._upkeep, self._cluster_work = parts.upkeep, parts.cluster_work
+        self._repair = parts.repair
 
     # Stopping the member
 
@@ -83,8 +83,7 @@ class Reactions:
         """Stop the member: after this error, nothing may be acknowledged."""
         if not self.failure.done():
             lg.error("the member cannot continue", error=str(error))
-            if isinstance(error, CorruptError):
-                suspect(self._state.backend.path)
+            self._repair.manifest.record_failure(error)
             self._refuse_all()
             self.failure.set_result(error)
             # A change may be half done in memory. If it reached the disk, it would count as
@@ -115,6 +114,7 @@ class Reactions:
         self._consensus.proposer.close(errors.Stopped)
         self._consensus.reads.close(errors.Stopped)
         self._consensus.raft.stop()
+        self._repair.stop()
 
     # Leaders
 
@@ -198,6 +198,10 @@ class Reactions:
             if change.kind == "remove" and change.member == self._state.cluster.local:
                 self.leave_soon()
 
+    def apply_blocked(self, error: CorruptRecord) -> None:
+        """Handle an entry that cannot be applied until some records are repaired."""
+        self._repair.apply_blocked(error)
+
     # The backend
 
     def _is_crowded(self) -> bool:
@@ -264,6 +268,8 @@ class Reactions:
 
     def save_snapshot(self, snapshot: Snapshot) -> None:
         """Write the ``.snap`` file. Called in the log's thread."""
+        # This must be on disk first, because the snapshot replaces entries of the log.
+        self._repair.manifest.update(log_is_complete=False, baseline=None)
         self._upkeep.snapshots.save(snapshot)
 
     def install_snapshot(self, snapshot: Snapshot) -> None:

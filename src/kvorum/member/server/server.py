@@ -17,7 +17,7 @@ from kvorum.common.failures import counted
 from kvorum.common.h2.server.http import HttpHandler
 from kvorum.common.telemetry import Telemetry
 from kvorum.common.types import MemberID
-from kvorum.member.backend import BackendError
+from kvorum.member.backend import BackendError, CorruptRecord
 from kvorum.member.ipc.lastwords import PATH as LAST_WORDS_PATH
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.peer.interface import MakeTransport
@@ -25,16 +25,9 @@ from kvorum.member.server import assembly
 from kvorum.member.server.assembly import Surroundings
 from kvorum.member.server.booted import Booted
 from kvorum.member.server.cluster.firstticks import skip_first_ticks
-from kvorum.member.server.cluster.lending import PATH as DATABASE_PATH
-from kvorum.member.server.cluster.lending import DatabaseLending
 from kvorum.member.server.cluster.peer_hashes import for_members
 from kvorum.member.server.cluster.peer_routes import PeerRoutes
-from kvorum.member.server.cluster.promises import PATH as PROMISES_PATH
-from kvorum.member.server.cluster.rejoining import PATH as REJOIN_PATH
-from kvorum.member.server.cluster.rejoining import PROMOTE as PROMOTE_AGAIN_PATH
-from kvorum.member.server.cluster.rejoining import Rejoining
-from kvorum.member.server.cluster.selfcheck import SelfCheck
-from kvorum.member.server.errors import LostLog
+from kvorum.member.server.errors import StartError
 from kvorum.member.server.parts import ServerParts
 from kvorum.member.server.reactions import Reactions
 from kvorum.member.server.sidecar.process import INTERVAL as SIDECAR_INTERVAL
@@ -42,7 +35,6 @@ from kvorum.member.server.sidecar.requests import SidecarRequests
 from kvorum.member.server.snapshots.snapshotter import PURGE_INTERVAL
 from kvorum.member.server.tasks import Tasks
 from kvorum.member.server.upkeep.expiry import INTERVAL as EXPIRY_INTERVAL
-from kvorum.member.server.upkeep.mending import PATH as RECORDS_PATH
 from kvorum.member.server.users.callers import INTERVAL as CALLERS_INTERVAL
 from kvorum.member.server.users.tokenkinds import LOOK_INTERVAL as KEYS_INTERVAL
 from kvorum.member.wal.errors import WALError, WriteFailed
@@ -58,7 +50,8 @@ class Server:
     inside a running event loop.
 
     `start` makes the member take part in the cluster. ``ready`` is set once the cluster knows this
-    member's name and client URLs. ``failure`` receives the reason if the member cannot continue.
+    member's name and client URLs, and its data was compared with that of the other members.
+    ``failure`` receives the reason if the member cannot continue.
     """
 
     def __init__(
@@ -88,6 +81,7 @@ class Server:
         self.loop = loop = asyncio.get_running_loop()
         self.id: MemberID = booted.cluster.local
         self.ready = asyncio.Event()
+        self._published = asyncio.Event()
         self.failure: asyncio.Future[BaseException] = loop.create_future()
         self.tasks = Tasks(loop)
         self.reactions = Reactions(
@@ -105,7 +99,7 @@ class Server:
             loop=loop,
             booted=booted,
             reactions=self.reactions,
-            ready=self.ready.set,
+            ready=self._published.set,
             make_transport=make_transport,
             http=http,
             # Members with the same sequence of timeouts would keep campaigning at the same moments.
@@ -124,7 +118,15 @@ class Server:
             self.cluster_work = work = assembly.make_cluster_work(given, state, consensus, upkeep)
             self.users = users = assembly.make_users(given, state, consensus)
             self.corruption = assembly.make_corruption_checks(given, state, consensus)
-            parts = ServerParts(state, consensus, peers, upkeep, work, users)
+            self.repair = repair = assembly.make_repair(
+                given,
+                state,
+                consensus,
+                host=peers.host,
+                members=work.members,
+                corruption=self.corruption,
+            )
+            parts = ServerParts(state, consensus, peers, upkeep, work, users, repair)
             reactions.connect(parts)
             self.reporter, self.sidecar = assembly.make_sidecar(given, parts)
             self.insight = SidecarRequests(self.sidecar, state)
@@ -137,15 +139,13 @@ class Server:
             backend.on_fatal = reactions.failed
             backend.observe = reactions.observed
 
-    async def check_promises(self, http: HttpClient) -> None:
-        """Ask the other members whether this one has forgotten anything. Call this before `start`.
-        Raises LostLog, and then the server is stopped."""
-        known = [url for other in self.state.cluster.others() for url in other.peer_urls]
-        # If nearly everything is lost, this may look like the first start.
-        urls = dict.fromkeys([*known, *self.config.other_urls])
+    async def check_log(self) -> None:
+        """Ask the other members whether this one may take part under its ID. Call this before
+        `start`. Raises LostLog or BadDataDirectory, and then the server is stopped."""
         try:
-            await self.peers.promises.check(http, urls)
-        except LostLog:
+            await self.repair.check_log()
+        except StartError as error:
+            self.repair.manifest.record_failure(error)
             await self.stop()
             raise
 
@@ -171,9 +171,7 @@ class Server:
         self._start_chores()
         # The initial check runs earlier, in `embed`, because a corrupt member must not serve.
         self.corruption.start(self.tasks.spawn)
-        if config.self_check_interval:
-            check = SelfCheck(self.state.store, self.corruption.peers)
-            self.tasks.spawn(check.repeat(config.self_check_interval))
+        self.repair.start(self._published, self.ready.set)
 
     def _start_chores(self) -> None:
         """Start all periodic work."""
@@ -229,6 +227,7 @@ class Server:
         # the files are closed.
         self.tasks.cancel_timers()
         consensus.raft.stop()
+        self.repair.stop()
         await consensus.raft.transport.close()
         await self.peers.installer.stop()
         await self.sidecar.stop()
@@ -281,20 +280,11 @@ class Server:
             storage_version=cluster_work.storage_version,
             check_root=self.users.callers.check_root,
         )
-        lending = DatabaseLending(self.peers.host, self.tasks.spawn)
-        rejoining = Rejoining(cluster_work.members)
-        repairs: dict[str, HttpHandler] = {
-            RECORDS_PATH: self.state.mending.answer,
-            DATABASE_PATH: lending.answer,
-            PROMISES_PATH: self.peers.promises.answer,
-            LAST_WORDS_PATH: self.peers.departures.answer,
-            REJOIN_PATH: rejoining.rejoin,
-            PROMOTE_AGAIN_PATH: rejoining.promote,
-        }
+        own_routes = {**self.repair.peer_routes(), LAST_WORDS_PATH: self.peers.departures.answer}
         return {
             **served.by_path(),
             **self.insight.peer_routes(),
-            **{path: for_members(self.state.cluster, one) for path, one in repairs.items()},
+            **{path: for_members(self.state.cluster, one) for path, one in own_routes.items()},
         }
 
     # Periodic work
@@ -334,8 +324,16 @@ class Server:
             # There is more to read: continue in the next turn.
             if self.upkeep.watches.sync_step():
                 self._wake_watches()
+        except CorruptRecord as damage:
+            self.state.records.when_repaired(damage, self._resume_watches)
         except Exception as error:
             self.reactions.report("catching up watches", error)
+
+    def _resume_watches(self, is_repaired: bool) -> None:
+        if is_repaired:
+            self._sync_watches()
+        else:
+            self.state.hub.break_off()  # so that clients watch at another member
 
     def _tell_progress(self) -> None:
         """Send the progress notices that are due. The hub returns the delay until the next ones."""

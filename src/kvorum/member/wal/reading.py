@@ -185,6 +185,22 @@ def read_log(directory: Path, snapshot: SnapshotRecord = START) -> ReadResult:
         return collector.result()
 
 
+def check_history(directory: Path) -> None:
+    """Raise `WALError` unless the log has every entry since the first.
+
+    A leader's snapshot replaces the entries up to its index, but they stay in the file. So each
+    snapshot must match the entry at its index.
+    """
+    log = read_log(directory)
+    with ExitStack() as stack:
+        sources = _open(directory, names.list_segments(directory), stack)
+        snapshots, _ = _scan(sources, may_end_torn=True)
+    terms = [START.term, *(entry.term for entry in log.entries)]
+    for snapshot in snapshots:
+        if terms[snapshot.index : snapshot.index + 1] != [snapshot.term]:
+            raise EntryGap(directory, f"a snapshot has replaced the entries up to {snapshot.index}")
+
+
 def latest_snapshot(directory: Path) -> SnapshotRecord:
     """Return the newest recorded snapshot up to the log's commit index, or `START` if there is
     none.

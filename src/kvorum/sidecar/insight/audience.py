@@ -52,10 +52,13 @@ FIELDS: Final[Mapping[str, _Seen]] = {
         " last_words heard_words"
         " behind sync_p50 sync_p99 sync_history clock_offset db_size db_size_in_use quota disk_free"
         " disk_size certificates calls call_p99 alarms memory cpu term leader learner backup"
-        " repaired"
+        " repaired integrity"
         " links secondhand log_term log_index confirmed cluster_alarms certificates_unknown"
     ),
     "insightpb.Launch": _Seen("by name namespace has_tokens member", root="command pid data_dir"),
+    "insightpb.Integrity": _Seen(
+        "agreed scrubbed outliers disputed damaged blocked last_fault last_repair"
+    ),
     "insightpb.Link": _Seen("member url reached error connected quiet live"),
     "insightpb.Alarm": _Seen("member name"),
     "insightpb.BackupReport": _Seen(

@@ -97,6 +97,7 @@ class MembersQuestion(Question):
         report.peer_urls.extend(me.peer_urls)
         if self.insight.launches.own is not None:
             report.launch.CopyFrom(self.insight.launches.own)
+        report.integrity.MergeFromString(status.integrity)
         report.compacted = max(0, status.compacted)
         report.state, report.learner = _state(status, me), me.is_learner
         report.term, report.leader = status.term, status.leader

@@ -1,7 +1,8 @@
 """The part of ``member replace`` that ends a CORRUPT alarm.
 
 The alarm refuses all writes, so no successor could join first. Instead, the member is removed, the
-alarm is cleared, and a learner is added with the same URLs, so that the machine can join again.
+alarm is cleared, and a new member is added with the same URLs, so that the machine can
+join again.
 """
 
 from __future__ import annotations
@@ -110,18 +111,23 @@ def check_culprit(name: str, hashes: Hashes, members: int) -> None:
 
 
 def add_again(call: Invocation, client: Client, old: Member) -> None:
-    """Add a learner with the URLs of a removed member, and print how to start it."""
+    """Add a member with the URLs and the role of a removed one, and print how to start it."""
+    # A second voter that has not started yet would stop the first.
+    learner = old.learner or sum(not one.learner for one in client.cluster.members()) == 1
     persist(
-        lambda: client.cluster.add_member(*old.peer_urls, learner=True), errors.PeerURLExist.message
+        lambda: client.cluster.add_member(*old.peer_urls, learner=learner),
+        errors.PeerURLExist.message,
     )
     members = client.cluster.members()
     new = next(member for member in members if member.peer_urls == old.peer_urls)
+    promote = f"Once it is running, let it vote:\n    kvorumctl member promote {new.id:x}\n"
+    promote = promote if learner and not old.learner else ""
     report, reports = reported(Connection(call), new.id)
     if command := advice.rejoin(report, reports):
         where = "Run it on its machine" if advice.machine(report) else "Run it"
         write(
             f"{old.name} can now rejoin. {advice.rejoining(report.launch)} {where}, then run"
-            f" `kvorumctl doctor` again:\n{command}\n"
+            f" `kvorumctl doctor` again:\n{command}\n{promote}"
         )
         return
     cluster = ",".join(
@@ -134,8 +140,7 @@ def add_again(call: Invocation, client: Client, old: Member) -> None:
         f"{old.name} can now rejoin. Run `kvorumctl doctor` on its machine, which may know a single"
         f" command for that. If it does not, rename the data directory ({folder}), and start"
         f" {old.name} in the same way as before, but with these settings:\n"
-        f"    --initial-cluster={cluster} --initial-cluster-state=existing\n"
-        f"Once it is running, let it vote:\n    kvorumctl member promote {new.id:x}\n"
+        f"    --initial-cluster={cluster} --initial-cluster-state=existing\n{promote}"
     )
 
 

@@ -17,7 +17,7 @@ from kvorum.common.directories import durable_rename
 from kvorum.common.types import Item
 from kvorum.member.backend import Bucket, CorruptError, LockedError
 from kvorum.member.backend.bulk import write_database
-from kvorum.member.backend.check import is_sound
+from kvorum.member.backend.check import check_file
 from kvorum.member.backend.database import LOCK_SUFFIX, BucketWrites, Database
 from kvorum.member.backend.foreign import foreign_view
 from kvorum.member.backend.image import image_size, is_image
@@ -78,9 +78,10 @@ def open_source(path: Path, timeout: float) -> Iterator[AnyDatabase]:
     """
     if is_image(path):
         with _shared_lock(path, timeout):
-            # LMDB aborts the process when it finds a damaged page, so another process tries first.
-            if not is_sound(path):
-                raise CorruptError(f"the database {path} is damaged and cannot be read completely")
+            try:
+                check_file(path, records=True)
+            except CorruptError as error:
+                raise CorruptError(f"the database {path} is damaged: {error}") from error
             size = image_size(path)
             with foreign_view(path, size, lock=False) as view:
                 yield AnyDatabase(path, False, size, view)

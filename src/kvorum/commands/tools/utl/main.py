@@ -151,6 +151,12 @@ TOOL: Final = Command(
             ],
         ),
         Command(
+            "salvage",
+            "Drop the damaged records of a single member that has no backup, and keep the rest",
+            ".utl.salvage:run",
+            Flag("data-dir", STRING, "data directory of the stopped member"),
+        ),
+        Command(
             "verify FILE|DIRECTORY",
             "Check a data directory or a backup for damage, and report what is lost",
             ".utl.verify:run",

@@ -17,7 +17,7 @@ from kvorum.commands.tools.utl.files import (
     snap_folder,
     wal_folder,
 )
-from kvorum.common.directories import durable_rename
+from kvorum.common.directories import durable_rename, fsync_directory
 from kvorum.common.log import get_logger
 from kvorum.member.backend import FILE_NAME, Bucket
 from kvorum.member.backend.image import is_image
@@ -29,6 +29,7 @@ from kvorum.member.server.apply.meta import (
 )
 from kvorum.member.server.cluster.storage_version import FIRST_NAMED, CannotMigrate, migrate
 from kvorum.member.server.cluster.storage_version import storage_version as version_of
+from kvorum.member.server.repair import manifest
 from kvorum.member.snap.snapshotter import DB_SUFFIX
 from kvorum.member.wal.reading import latest_snapshot, read_log
 
@@ -117,5 +118,8 @@ def _to_etcd(data_dir: Path, timeout: float) -> None:
         # Rename the file last: while it exists, the directory still belongs to a Kvorum member, and
         # this command can be repeated.
         kept = ours.with_name(FILE_NAME + KEPT_SUFFIX)
+        # etcd does not maintain the manifest, and its database is the current one from now on.
+        (snap.parent / manifest.FILE_NAME).unlink(missing_ok=True)
+        fsync_directory(snap.parent)
         durable_rename(ours, kept)
     sys.stdout.write(f"etcd can start on {data_dir} now. Kvorum's database is kept as {kept}\n")

@@ -42,6 +42,7 @@ from kvorum.member.wal.snapshot import SnapshotRecord
 
 UNFINISHED: Final = "restoring"
 """The name of the temporary directory. If a killed process has left one, it is replaced."""
+_FORMER: Final = "member.damaged"
 
 lg = get_logger()
 
@@ -88,7 +89,8 @@ def read_target(call: Invocation) -> Target:
 
 def _is_free(data_dir: Path) -> bool:
     try:
-        return set(os.listdir(data_dir)) <= {UNFINISHED}
+        # A member's former files may be the source of the restore.
+        return all(name == UNFINISHED or name.startswith(_FORMER) for name in os.listdir(data_dir))
     except OSError:
         return False
 
@@ -126,7 +128,7 @@ def restore(source: AnyDatabase, target: Target, digest: Digest) -> None:
         _write_database(source, snap / (ETCD_NAME if target.to_etcd else FILE_NAME), target, first)
         # Check this now, because the checksum was computed while the database was copied.
         digest.check()
-        _write_log(target.wal or unfinished / "wal", snap, target.cluster, first)
+        write_log(target.wal or unfinished / "wal", snap, target.cluster, first)
         durable_rename(unfinished, target.data_dir / "member")
     except BaseException:
         shutil.rmtree(unfinished, ignore_errors=True)
@@ -142,7 +144,7 @@ def _write_database(
     """Copy the database, and replace its members with the new ones. Everything else is kept for the
     clients of the new cluster."""
     meta = MetaRecords({})
-    # The database already contains the results of the log's first entries, see `_write_log`.
+    # The database already contains the results of the log's first entries, see `write_log`.
     write_applied(meta, Index(len(first)), Term(1))
     more = {}
     if target.bump:
@@ -172,7 +174,7 @@ def _write_database(
         )
 
 
-def _write_log(
+def write_log(
     folder: Path, snap: Path, cluster: InitialCluster, first: list[ClusterMember]
 ) -> None:
     """Write a log that starts with the same entries on all members of the new cluster. It ends with

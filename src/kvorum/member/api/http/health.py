@@ -22,6 +22,7 @@ from kvorum.common.log import get_logger
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.telemetry import HealthMetrics
 from kvorum.member.api.http.kit import PLAIN_TEXT, query_of
+from kvorum.member.backend import CorruptRecord
 from kvorum.member.server.consensus.awaited import RequestFailed, until_fresh
 from kvorum.member.server.server import Server
 
@@ -146,9 +147,11 @@ class HealthChecks:
             raise CheckFailed("not supported for learner")
 
     async def _read_here(self) -> None:
+        if (refusal := self._server.repair.refusal) is not None:
+            raise CheckFailed(refusal.message)
         try:
             self._server.state.store.range_kvs(FIRST_KEY, b"", limit=1)
-        except EtcdError as error:
+        except (EtcdError, CorruptRecord) as error:
             raise CheckFailed(str(error)) from error
 
     async def _read_through_consensus(self) -> None:

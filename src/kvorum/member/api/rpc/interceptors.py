@@ -3,7 +3,7 @@
 A learner serves only methods that do not need consensus. Calls that require a leader (metadata
 ``hasleader: true``) are rejected while there is none, and streams with this requirement end after
 three election timeouts without a leader. While authentication is enabled, `auth_interceptor` also
-checks each call.
+checks each call. A member whose data may be wrong or stale serves no keys, leases or locks.
 
 Normally, none of this adds any overhead to calls, because the handlers of methods are replaced when
 the state changes.
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from functools import partial
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -29,6 +30,14 @@ from kvorum.member.server.server import Server
 REQUIRE_LEADER: Final = ("hasleader", "true")
 MAX_LEADERLESS: Final = 3
 """Number of election timeouts without a leader after which streams that require one are ended."""
+_NEEDING_DATA: Final = (
+    "/etcdserverpb.KV/",
+    "/etcdserverpb.Watch/",
+    "/etcdserverpb.Lease/",
+    "/v3lockpb.",
+    "/v3electionpb.",
+)
+"""The methods that `RepairService.refusal` applies to. Operators still need the others."""
 
 
 class Interceptors:
@@ -51,6 +60,7 @@ class Interceptors:
     def start(self) -> None:
         """Start following the state."""
         self._server.reactions.leader_listeners.append(self.update)
+        self._server.repair.listeners.append(self._follow_refusal)
         self._server.reactions.feed.subscribe_to_news(self)
         self.update()
         self._look_later()
@@ -67,13 +77,21 @@ class Interceptors:
     def restore(self) -> None:
         self.update()
 
+    def _follow_refusal(self) -> None:
+        self.update()
+        if self._server.repair.refusal is not None:
+            self._server.state.hub.break_off()  # so that clients watch at another member
+
     def update(self) -> None:
         """Set the handler of each method as the current state requires."""
         checks_users = self._server.state.auth.enabled
         learner = self._server.state.cluster.is_learner()
         leaderless = not self._server.consensus.raft.leader
+        refusal = self._server.repair.refusal
         for path, method in self._methods.items():
             handler = self._open[path]
+            if refusal is not None and path.startswith(_NEEDING_DATA):
+                handler = partial(_refuse, refusal)
             # The last wrapper runs first. As in etcd, a learner rejects calls before the caller is
             # checked.
             if checks_users:
@@ -84,7 +102,7 @@ class Interceptors:
             if learner and served is Learners.SERIALIZABLE:
                 handler = _refusing_linearizable(handler)
             elif learner and served is Learners.NO:
-                handler = _refuse_as_learner
+                handler = partial(_refuse, errors.NotSupportedForLearner)
             method.handler = handler
 
     # Streams that end without a leader
@@ -118,8 +136,8 @@ class Interceptors:
                 call.on_cancel()
 
 
-def _refuse_as_learner(call: Call, *message: bytes) -> None:
-    fail(call, errors.NotSupportedForLearner)
+def _refuse(error: type[errors.EtcdError], call: Call, *message: bytes) -> None:
+    fail(call, error)
 
 
 def _needing_leader(handler: Handler) -> Handler:

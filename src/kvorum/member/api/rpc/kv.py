@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from time import perf_counter
 from typing import Final
 
@@ -12,6 +14,7 @@ from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb.wire import delimited, int64_field
 from kvorum.common.types import LeaseID, Revision
 from kvorum.member.api.rpc.unary import one_request
+from kvorum.member.backend import CorruptRecord
 from kvorum.member.ipc.observed import HEAVY
 from kvorum.member.mvcc.kv import key_of
 from kvorum.member.mvcc.reading import LargeRead, Moment
@@ -70,6 +73,15 @@ def _first_key(steps: Steps) -> bytes:
         if key:
             return bytes(key)
     return b""
+
+
+def _retry_after_repair(
+    server: Server, damage: CorruptRecord, call: Call, retry: Callable[[], None]
+) -> None:
+    """Call ``retry`` once the damaged records can be read, or fail the call."""
+    server.state.records.when_repaired(
+        damage, lambda is_repaired: retry() if is_repaired else fail(call, errors.DamagedRecord)
+    )
 
 
 class KVService:
@@ -137,8 +149,8 @@ class KVService:
                 fail(call, error)
                 return
             # The size of the values becomes known only while reading. Nothing was sent yet, so
-            # start again, in parts.
-            except LargeRead:
+            # start again, in parts. Reads in parts also wait for the repair of damaged records.
+            except (LargeRead, CorruptRecord):
                 pass
             else:
                 message = self._header.field(revision) + body
@@ -231,13 +243,16 @@ class KVService:
         except EtcdError as error:
             fail(call, error)
             ended(b"")
+        except CorruptRecord as damage:
+            ended(b"")
+            _retry_after_repair(self._server, damage, call, partial(self._run_txn, steps, call))
         else:
             if isinstance(body, bytes):
                 message = self._header.field(self._store.rev) + body
                 call.reply(message)
                 ended(message)
             else:
-                self._long_reads.finish(TimedCaller(call, ended), body)
+                self._long_reads.finish(TimedCaller(call, ended), body, was_applied=False)
 
     def compact(self, call: Call, request: pb.CompactionRequest, message: bytes) -> None:
         caller = _PhysicalCompaction(call, self._server) if request.physical else call
@@ -337,6 +352,11 @@ class _RangeStream:
             step()  # type: ignore[operator]
         except EtcdError as error:
             fail(self._call, error)
+        except CorruptRecord as damage:
+            _retry_after_repair(self._server, damage, self._call, self._resume)
+
+    def _resume(self) -> None:
+        self._run(self._send_some)
 
     def _send_some(self) -> None:
         while self._call.backlog < BACKLOG and not self._call.done:

@@ -23,6 +23,7 @@ from kvorum.common import failpoint
 from kvorum.common.instruments import Registry
 from kvorum.common.telemetry import MvccMetrics
 from kvorum.common.types import Revision
+from kvorum.member.backend import CorruptRecord
 from kvorum.member.mvcc.reading import Change
 from kvorum.member.mvcc.watch.batch import EventBatch, Previous, Response
 from kvorum.member.mvcc.watch.group import Crowd, WatcherGroup
@@ -151,13 +152,18 @@ class WatchHub:
             return
         batch = self._batch(changes, last, self._previous, self._header)
         refused: list[tuple[Watcher, int]] = []
+        postponed: list[Watcher] = []
         for spot in spots:
             places = spot.pending
             spot.pending = []
             # Use a copy, here and in `_deliver`, because a send may close streams and remove their
             # watchers.
             for crowd in tuple(spot.crowds):
-                responses = batch.responses(crowd.kind, places)
+                try:
+                    responses = batch.responses(crowd.kind, places)
+                except CorruptRecord:
+                    postponed += crowd.watchers
+                    continue
                 if responses:
                     crowd.sent_rev = last
                     self._deliver(crowd, responses, refused)
@@ -166,6 +172,12 @@ class WatchHub:
             if watcher.state is WatcherState.SYNCED:
                 self._synced.remove(watcher)
                 self._block(watcher, rev)
+        # A previous value is damaged. These read the batch from history once it is repaired.
+        for watcher in postponed:
+            if watcher.state is WatcherState.SYNCED:
+                self._synced.remove(watcher)
+                watcher.next_rev = batch.rev(0)
+                self._settle(watcher)
 
     def _batch(
         self, changes: Sequence[Change], last: Revision, previous: Previous, header: HeaderField
@@ -360,7 +372,10 @@ class WatchHub:
                 self._wake()
 
     def sync_step(self) -> bool:
-        """Do a limited part of the work of catching up. Return whether there is more to do now."""
+        """Do a limited part of the work of catching up. Return whether there is more to do now.
+
+        After a CorruptRecord, no watcher has missed anything, and the step can be repeated.
+        """
         self._unblock()
         if self._laggards.size:
             # Handle watchers with compacted history first, because there is nothing to read for
@@ -424,12 +439,14 @@ class WatchHub:
         present = self._header(self.rev)
         batch = self._batch(changes, last, self._previous_in_history, lambda _: present)
         touched = laggards.group.match(changes)
-        for watcher in riders:
-            # A send to another watcher may have closed this watcher's stream.
-            if watcher.state is WatcherState.UNSYNCED:
-                self._ride(watcher, batch)
-        for spot in touched:
-            spot.pending = []
+        try:
+            for watcher in riders:
+                # A send to another watcher may have closed this watcher's stream.
+                if watcher.state is WatcherState.UNSYNCED:
+                    self._ride(watcher, batch)
+        finally:
+            for spot in touched:
+                spot.pending = []
 
     def _previous_in_history(self, change: Change) -> bytes | None:
         """Like `_previous`, for a change from history, which does not contain the previous

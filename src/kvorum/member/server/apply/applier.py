@@ -15,6 +15,7 @@ from typing import Any
 from kvorum.common import errors
 from kvorum.common.errors import EtcdError
 from kvorum.common.types import Index, Principal, Term
+from kvorum.member.backend import CorruptRecord
 from kvorum.member.membership import RaftCluster
 from kvorum.member.membership.changes import NO_CHANGE
 from kvorum.member.mvcc.store import Store
@@ -80,7 +81,8 @@ class Applier:
         until: float = inf,
     ) -> Applied:
         """Apply a batch of entries, and return their effects. ``change_conf`` applies a membership
-        change to Raft. After ``until`` (perf_counter), the remaining entries are left out.
+        change to Raft. After ``until`` (perf_counter), the remaining entries are left out. So is
+        an entry that needs a damaged record, with all after it (`Applied.blocked_by`).
 
         If this raises an exception, the state may be half changed, and the member must stop.
         """
@@ -92,7 +94,6 @@ class Applier:
         batch = machine.batch = Applied()
         requests, counts = batch.requests, batch.counts
         revision = store.rev
-        store.applying = True
         for entry in entries:
             assert entry.index == self.index + 1, (entry.index, self.index)
             local = entry.local
@@ -113,13 +114,18 @@ class Applier:
                     if self.authorize is not None:
                         self.authorize(kind, proposal.request, proposal.caller.principal)
                     proposal.outcome = handlers[kind](proposal.request)
-                    if store.is_incomplete:
-                        store.is_incomplete, proposal.outcome = False, errors.DamagedRecord
                 except EtcdError as error:
                     # A refusal is an outcome like any other: every member refuses the same entry
                     # for the same reason.
                     proposal.outcome = self._refusal(error)
                     kind = _refused(kind, error)
+                except CorruptRecord as damage:
+                    # Only this member sees the damage, so it must not decide the outcome. Handlers
+                    # read what they depend on before they write, so the entry can be repeated.
+                    if store.writing:
+                        raise
+                    entry.local, batch.blocked_by = proposal, damage
+                    break
                 proposal.revision = store.rev
                 requests.append(proposal)
                 counts[kind] = counts.get(kind, 0) + 1
@@ -128,7 +134,6 @@ class Applier:
             # A put is always fast, but a single deletion may scan all keys.
             if proposal is not None and proposal.kind != "put" and perf_counter() >= until:
                 break
-        store.applying = False
         # Each request creates at most one new revision. This is checked once for the whole batch,
         # because a check per put would reduce the throughput.
         assert 0 <= store.rev - revision <= len(requests), (revision, store.rev, len(requests))

@@ -57,6 +57,7 @@ def apply_conf_change(
         return Configured(change.id, state, NO_CHANGE, refusal)
     state = change_conf(change)
     plan.carry_out()
+    cluster.set_pending(changes.successor_of(change))
     if plan.change.kind in ("add", "promote"):
         assert plan.change.member in (*state.voters, *state.learners), (plan.change, state)
     is_listed = plan.change.member in cluster.members

@@ -42,7 +42,7 @@ EntryHandler = Callable[[Any], bytes | Unfinished]
 
 If it raises an `EtcdError`, that is the response, and nothing was changed. The only exception is
 `errors.NoSpace` without an active NOSPACE alarm, which means that the request was fully applied.
-Any other exception stops the member.
+A `CorruptRecord` before the first change delays the entry. Any other exception stops the member.
 """
 
 _STOPPED_BY_CORRUPTION: Final = frozenset(
@@ -148,7 +148,7 @@ class StateMachine:
         if self.corrupt:
             raise errors.Corrupt
 
-    def _put(self, request: PlainPut | pb.PutRequest) -> bytes:
+    def _put(self, request: PlainPut | pb.PutRequest) -> bytes | Unfinished:
         if self.corrupt or self.no_space:
             raise errors.Corrupt if self.corrupt else errors.NoSpace
         # Like etcd, also apply the request that exceeds the quota, and raise the alarm afterwards.
@@ -156,7 +156,7 @@ class StateMachine:
         # on. The size of the database differs between members, so it must not decide what is
         # written.
         fits = self.quota.ample or self.quota.allows(put_cost(request))
-        body = b""
+        body: bytes | Unfinished = b""
         if isinstance(request, PlainPut):
             self.store.put(request.key, request.value, NO_LEASE)
         elif request.prev_kv or request.ignore_value or request.ignore_lease:

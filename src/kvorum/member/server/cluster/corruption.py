@@ -85,7 +85,7 @@ class CorruptionChecks:
 
     def __init__(self, member: CheckedServer, *, interval: float, compact_interval: float) -> None:
         self._member = member
-        self.peers = member.peers
+        self.raise_alarm = member.raise_corrupt
         self._name = f"{member.cluster.local:x}"
         self._interval = interval
         self._compact_interval = compact_interval

@@ -1,4 +1,5 @@
-"""Transfers leadership when the leader stops or fails, or when the disk of its log hangs.
+"""Transfers leadership when the leader stops or fails, when the disk of its log hangs, or when it
+cannot apply an entry until a record is repaired.
 
 Without the transfer, the other members would notice that a leader has stopped only after an
 election timeout. A leader with a hanging disk would remain the leader as long as the disk hangs,
@@ -104,15 +105,21 @@ class HandOver:
         await asyncio.sleep(0)  # the event loop writes to its sockets at the end of a turn
 
     def check_log(self) -> None:
-        """Start a transfer if this member leads and the disk of its log hangs. If the transfer has
-        not succeeded after ``patience`` seconds, start another one. This must be called
-        periodically."""
+        """Start a transfer if this member leads and its log or the application of entries hangs.
+        If the transfer has not succeeded after ``patience`` seconds, start another one. This must
+        be called periodically."""
         raft, now = self.raft, self.loop.time()
-        if not (raft.is_leader and raft.log_hangs) or len(self.cluster.voters()) < 2:
+        if (
+            not (raft.is_leader and (raft.log_hangs or raft.apply_hangs))
+            or len(self.cluster.voters()) < 2
+        ):
             self._tried = None
         elif self._tried is None or now - self._tried >= self.patience:
             self._tried = now
-            lg.warn("the log's disk is not responding")
+            if raft.log_hangs:
+                lg.warn("the log's disk is not responding")
+            else:
+                lg.warn("an entry is waiting for a damaged record to be repaired")
             self.spawn(self.run())
 
     def _longest_connected(self) -> MemberID | None:

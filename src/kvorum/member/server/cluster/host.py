@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
@@ -29,6 +29,8 @@ class PeerHost:
     installer: SnapshotInstaller
     source: SnapshotSource
     on_removed: Callable[[], None]
+    on_snapshot_failed: Callable[[], None] = lambda: None
+    on_unknown_member: Callable[[Sequence[str]], None] = lambda urls: None
 
     def receive(self, message: Message) -> None:
         """Accept a Raft message. It is handled in this turn of the event loop or the next one.
@@ -103,6 +105,9 @@ class PeerHost:
     def is_removed(self, member: MemberID) -> bool:
         return member in self.cluster.removed
 
+    def report_unknown_member(self, urls: Sequence[str]) -> None:
+        self.on_unknown_member(urls)
+
     def report_unreachable(self, member: MemberID) -> None:
         self.raft.report_unreachable(member)
 
@@ -111,3 +116,5 @@ class PeerHost:
         # protected.
         self.source.reported(member, ok)
         self.raft.report_snapshot(member, ok)
+        if not ok:
+            self.on_snapshot_failed()

@@ -101,7 +101,7 @@ class MemberChanges:
             if self.strict:
                 self._check_add(member)
             try:
-                return member, await self._configure(changes.adding(member))
+                return member, await self.configure(changes.adding(member))
             except errors.MemberNotFound:
                 if identity not in self.cluster.removed:
                     raise
@@ -126,7 +126,7 @@ class MemberChanges:
         checked_urls(peer_urls)
         # The URLs are logged exactly as they were given. etcd normalizes them only when it adds a
         # member.
-        return await self._configure(changes.updating(ClusterMember(member, tuple(peer_urls))))
+        return await self.configure(changes.updating(ClusterMember(member, tuple(peer_urls))))
 
     async def remove(self, member: MemberID) -> list[ClusterMember]:
         """Remove a member.
@@ -137,7 +137,7 @@ class MemberChanges:
         """
         if self.strict:
             self._check_remove(member)
-        return await self._configure(changes.removing(member))
+        return await self.configure(changes.removing(member))
 
     def _check_remove(self, leaving: MemberID) -> None:
         known = self.cluster.members.get(leaving)
@@ -169,8 +169,9 @@ class MemberChanges:
         since = self.raft.transport.active_since(member)
         return since is not None and since < self.loop.time() - quorum.STEADY
 
-    async def _configure(self, change: ConfChange) -> list[ClusterMember]:
-        """Propose a change. Return the members once it has been applied here."""
+    async def configure(self, change: ConfChange) -> list[ClusterMember]:
+        """Propose a change without checking the quorum. Return the members once it has been applied
+        here."""
         answer = Awaited()
         self.raft.propose_conf_change(change, answer)
         await answer
@@ -204,7 +205,7 @@ class MemberChanges:
     async def _promote_here(self, member: MemberID) -> list[ClusterMember]:
         try:
             await self._check_promote(member)
-            members = await self._configure(changes.promoting(member))
+            members = await self.configure(changes.promoting(member))
         except errors.NotLeader:
             # This is not counted as a failure. The request is sent to the leader next, which does
             # its own counting.

@@ -152,9 +152,10 @@ class PeerHashes:
         latest revision). Return one `PeerHash` for each, sorted by member id."""
         others = [member for member in self._cluster.others() if member.peer_urls]
         # At the same time, because each hash takes as long as reading the whole database.
-        return list(await asyncio.gather(*(self._ask(member, revision) for member in others)))
+        return list(await asyncio.gather(*(self.ask_member(member, revision) for member in others)))
 
-    async def _ask(self, member: ClusterMember, revision: int) -> PeerHash:
+    async def ask_member(self, member: ClusterMember, revision: int) -> PeerHash:
+        """Like `ask`, for one member."""
         failure: Exception | None = None
         # All URLs of a member lead to the same data, so the first response is enough.
         for url in member.peer_urls:

@@ -13,6 +13,7 @@ from typing import Final, Protocol
 
 from kvorum.common.errors import Report
 from kvorum.common.types import Index, Revision, Term
+from kvorum.member.backend import CorruptRecord
 from kvorum.member.membership.changes import MemberChange
 from kvorum.member.mvcc.reading import Change
 from kvorum.member.server.consensus.proposer import Proposal
@@ -39,6 +40,8 @@ class Applied:
     cluster's members. ``terms`` are the terms whose leader's first entry is in the batch.
     ``version_changed`` means that the cluster version has changed, and ``users_changed`` that
     authentication was enabled or disabled.
+
+    ``blocked_by`` is set if the batch ends early, because the next entry needs damaged records.
     """
 
     def __init__(self) -> None:
@@ -54,6 +57,7 @@ class Applied:
         self.version_changed = False
         self.users_changed = False
         self.news = False
+        self.blocked_by: CorruptRecord | None = None
 
     def end(self, index: Index, term: Term, revision: Revision) -> None:
         """Complete the batch, after its last entry."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvorum.common.log import get_logger
-from kvorum.common.types import Index, MemberID, Term
+from kvorum.common.types import MemberID
 from kvorum.member.raft.errors import ProposalDropped, StepPeerNotFound
 from kvorum.member.raft.rawnode import RawNode
 from kvorum.member.raft.types import NONE, Entry, EntryType, Message, MsgType, StateType
@@ -73,11 +73,6 @@ class Intake:
         self._leading = False
 
     # Messages
-
-    def promised(self) -> tuple[Term, MemberID, Index]:
-        """Return this member's term, its vote there, and the last entry in its log."""
-        raft = self._node.raft
-        return raft.term, raft.vote, raft.log.last_index()
 
     def receive(self, message: Message) -> None:
         """Accept a message from another member."""

@@ -6,8 +6,7 @@ lost it.
 
 There is one exception. A member that has lost the end of its log receives heartbeats with a commit
 index beyond its log. A single one is dropped like any other. But if the leader sends nothing else
-for an election timeout, the index must be correct, so Raft gets the heartbeat, which stops the
-member.
+for an election timeout, the index must be correct, and the member stops.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from kvorum.member.raft.plausible import flaw
 from kvorum.member.raft.types import Entry, Message, MsgType, StateType
 from kvorum.member.server.consensus.proposer import Proposal
 from kvorum.member.server.consensus.request import is_storable, readable_by_all
-from kvorum.member.server.errors import CannotApply
+from kvorum.member.server.errors import CannotApply, LostLog
 
 Examine = Callable[[Entry], Proposal | None]
 """Return the decoded request of an entry, which is then kept with the entry, or None if the entry
@@ -66,6 +65,7 @@ class MessageFilter:
         Raises:
             CannotApply: the leader's log contains an entry that this member cannot apply. The
                 member must stop, because it could only skip the entry.
+            LostLog: this member's log has lost entries that it had acknowledged.
         """
         why = flaw(self._raft, m)
         kind = m.type
@@ -73,7 +73,13 @@ class MessageFilter:
             # For example: entries 1 to 100 were acknowledged, and the log was truncated to 90. The
             # leader keeps sending heartbeats with commit index 100.
             if kind is MsgType.HEARTBEAT and self._must_be_true(m):
-                return True
+                last = self._raft.log.last_index()
+                if m.commit <= last:
+                    return True  # only its term was implausible
+                raise LostLog(
+                    f"the log ends at entry {last}, but the leader has received this member's"
+                    f" acknowledgement of entry {m.commit}"
+                )
             self._refuse(m, why)
             return False
         if kind is MsgType.HEARTBEAT:

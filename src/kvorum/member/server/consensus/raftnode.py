@@ -22,7 +22,9 @@ from typing import Final, Protocol
 from kvorum.common import failpoint
 from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID, Term
+from kvorum.member.backend import CorruptRecord
 from kvorum.member.peer.interface import Transport
+from kvorum.member.raft.core import Raft
 from kvorum.member.raft.progress import Progress
 from kvorum.member.raft.rawnode import RawNode, Write
 from kvorum.member.raft.sizes import payload_size
@@ -54,6 +56,9 @@ MAX_UNAPPLIED: Final = 256 * 1024 * 1024
 requests from clients and entries from the leader are refused."""
 APPLY_SECONDS: Final = 0.005
 """Seconds for applying entries in one turn of the event loop."""
+BATCH_ALIGNMENT: Final = 1024
+"""A batch of applied entries ends at each index that is a multiple of this, so that busy members
+pass through the same states, and can compare them."""
 HANG_TIMEOUTS: Final = 2
 """If a write of the log takes more election timeouts than this, its disk is considered hung. The
 time is counted in ticks, not by the clock: after the whole process was suspended, the clock has
@@ -71,6 +76,9 @@ class RaftObserver(Protocol):
 
     def leader_changed(self, leader: MemberID, *, is_leader: bool, term: Term) -> None: ...
     def applied(self, batch: Applied) -> None: ...
+    def apply_blocked(self, error: CorruptRecord) -> None:
+        """Repair the records that the next entry needs, then call `RaftNode.resume_applying`."""
+
     def logged(self, times: DiskTimes, size: int) -> None: ...
     def sending(self, messages: Sequence[Message]) -> None: ...
     def receiving_snapshot(self, snapshot: Snapshot) -> None:
@@ -133,6 +141,9 @@ class RaftNode:
         self.log_hangs = False
         """Whether a write of the log has taken more than `HANG_TIMEOUTS`. During that time, writes
         cannot complete, and linearizable reads are held back as well."""
+        self.blocked_by: CorruptRecord | None = None  # set while the next entry waits for records
+        self.apply_hangs = False  # set while that takes so long that another member should lead
+        self.batch_end = Index(0)  # one more index at which a batch must end
         self.crowded = False
         """Set while the backend holds too much data in memory that is not on disk. No entries are
         applied until a commit has freed memory, so clients have to wait."""
@@ -257,6 +268,11 @@ class RaftNode:
     def was_asked_to_lead(self) -> bool:
         """Whether this member's last campaign was due to a leader that handed over to it."""
         return self._node.raft.was_asked_to_lead
+
+    @property
+    def core(self) -> Raft:
+        """The state machine itself."""
+        return self._node.raft
 
     @property
     def late(self) -> Index:
@@ -502,7 +518,7 @@ class RaftNode:
             if self._unapplied:
                 self._count_unapplied(-self._unapplied)
             return False
-        if self.crowded:
+        if self.crowded or self.blocked_by is not None:
             return False
         if perf_counter() >= self._apply_end:
             self.wake()  # clients are served before the rest is applied
@@ -517,14 +533,28 @@ class RaftNode:
         assert known >= 0, (applier.index, batch[0].index)
         for entry in batch[:known]:
             applier.pass_over(entry, node.apply_conf_change)
-        effects = applier.apply(batch[known:], node.apply_conf_change, self._apply_end)
+        end = (applier.index // BATCH_ALIGNMENT + 1) * BATCH_ALIGNMENT
+        if applier.index < self.batch_end < end:
+            end = self.batch_end
+        entries = batch[known : known + end - applier.index]
+        effects = applier.apply(entries, node.apply_conf_change, self._apply_end)
         done = batch[: applier.index - batch[0].index + 1]
         self._batch = self._batch[len(done) :]
         if self._unapplied:
             self._count_unapplied(-payload_size(done))
-        node.applied(done[-1].index)
-        self._observer.applied(effects)
+        if done:
+            node.applied(done[-1].index)
+            self._observer.applied(effects)
+        if effects.blocked_by is not None:
+            self.blocked_by = effects.blocked_by
+            self._observer.apply_blocked(effects.blocked_by)
         return True
+
+    def resume_applying(self) -> None:
+        """Try again to apply the entry that was waiting for damaged records."""
+        self.blocked_by = None
+        if not self._stopped:
+            self._advance()
 
     def _must_rest_before(self, entry: Entry) -> bool:
         """Whether a failpoint delays applying this entry. Consensus continues meanwhile."""

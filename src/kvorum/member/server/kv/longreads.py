@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from time import perf_counter
 from typing import Any, Final, Protocol
 
@@ -19,6 +20,7 @@ from kvorum.common.failures import brief
 from kvorum.common.log import get_logger
 from kvorum.common.rounds import client_of
 from kvorum.common.types import Revision
+from kvorum.member.backend import CorruptRecord
 from kvorum.member.mvcc.reading import Moment
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.kv.header import HeaderWriter
@@ -70,6 +72,11 @@ class _Answer:
         is replaced, it gets a new set, which is how the response detects this."""
         self.steps: Walk | None = None
         self.size = 0
+        self.lost: type[EtcdError] = errors.DamagedRecord
+        """The response if a record cannot be repaired."""
+
+
+WhenRepaired = Callable[[CorruptRecord, Callable[[bool], None]], None]
 
 
 class LongReads:
@@ -80,6 +87,9 @@ class LongReads:
         self._store = store
         self._header = header
         self._loop = loop
+        self.when_repaired: WhenRepaired = lambda error, done: done(False)
+        """See `kvorum.member.server.repair.records.RecordRepairer.when_repaired`."""
+        self._repairing: set[_Answer] = set()
         self._waiting: dict[object, deque[_Answer]] = {}
         """Responses that have not been started, by client. Clients take turns in this order."""
         self._active: deque[tuple[object, _Answer]] = deque()
@@ -88,13 +98,18 @@ class LongReads:
         """Reply to a caller with what ``begin`` reads at a given moment, by default the moment when
         the response's turn comes. If ``begin`` or a step raises an `EtcdError`, the caller receives
         it."""
-        answer = _Answer(caller, begin, moment)
-        if moment is not None:
+        self._start(_Answer(caller, begin, moment))
+
+    def _start(self, answer: _Answer) -> None:
+        if answer.moment is not None:
             # A given moment belongs to the current turn. If the mark were set later, a compaction
             # could delete revisions that the response has yet to read.
             self._mark(answer)
-            answer.steps = begin(moment)
-        client = client_of(caller)
+            answer.steps = answer.begin(answer.moment)
+        self._enqueue(answer)
+
+    def _enqueue(self, answer: _Answer) -> None:
+        client = client_of(answer.caller)
         # If a turn is already scheduled, it will include the new response.
         idle = not self._active
         self._waiting.setdefault(client, deque()).append(answer)
@@ -102,15 +117,34 @@ class LongReads:
         if idle:
             self._loop.call_soon(self._turn)
 
-    def finish(self, caller: Waiter, reply: Unfinished) -> None:
-        """Reply to a request that was applied, but whose response has parts that must still be
-        read."""
-        self.answer(caller, lambda moment: reply.steps, reply.moment)
+    def finish(self, caller: Waiter, reply: Unfinished, *, was_applied: bool = True) -> None:
+        """Reply to a transaction or a write whose response has parts that must still be read."""
+        answer = _Answer(caller, lambda moment: reply.steps, reply.moment)
+        if was_applied:
+            answer.lost = errors.DamagedResponse
+        self._start(answer)
 
     def stop(self) -> None:
         """Abandon all responses, because the store is about to be closed."""
         self._active.clear()
         self._waiting.clear()
+        self._repairing.clear()
+
+    def _wait_for_repair(self, answer: _Answer, error: CorruptRecord) -> None:
+        """Continue a response after a repair. It keeps its mark, but makes room for others."""
+        self._repairing.add(answer)
+        self.when_repaired(error, partial(self._after_repair, answer))
+
+    def _after_repair(self, answer: _Answer, is_repaired: bool) -> None:
+        if answer not in self._repairing:
+            return
+        self._repairing.remove(answer)
+        if is_repaired:
+            self._enqueue(answer)
+            return
+        if answer.reads is not None:
+            answer.reads.discard(answer)
+        answer.caller.fail(answer.lost.code, answer.lost.message)
 
     def _fill(self) -> None:
         """Start waiting responses while the limit allows it, for clients that have none in
@@ -135,7 +169,7 @@ class LongReads:
             client, answer = self._active.popleft()
             if self._advance(answer):
                 # With this mark removed, compactions no longer wait for the response.
-                if answer.reads is not None:
+                if answer.reads is not None and answer not in self._repairing:
                     answer.reads.discard(answer)
                 self._fill()
             else:
@@ -146,7 +180,7 @@ class LongReads:
             self._loop.call_soon(self._turn)
 
     def _advance(self, answer: _Answer) -> bool:
-        """Take one step of a response. Return true if the response is finished."""
+        """Take one step of a response. Return true if it is finished, or waits for a repair."""
         caller: Any = answer.caller
         # The client has disconnected or timed out.
         if getattr(caller, "done", False):
@@ -157,7 +191,11 @@ class LongReads:
             if answer.reads is not self._store.reads:
                 self._begin(answer)
             assert answer.steps is not None
-            answer.size += next(answer.steps) or 0
+            step = next(answer.steps)
+            if isinstance(step, CorruptRecord):
+                self._wait_for_repair(answer, step)
+                return True
+            answer.size += step or 0
             if answer.size > MAX_SIZE:
                 text = (
                     f"grpc: trying to send message larger than max ({answer.size} vs. {MAX_SIZE})"

@@ -9,6 +9,7 @@ revisions in the index as long as possible, and decodes only the records whose c
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from functools import partial
 from heapq import merge
 from itertools import chain, groupby, islice
 from operator import attrgetter, itemgetter
@@ -18,7 +19,7 @@ from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import mvccpb
 from kvorum.common.pb.wire import int64_field, varint
 from kvorum.common.types import Revision, RevKey
-from kvorum.member.backend import cut
+from kvorum.member.backend import CorruptRecord, cut
 from kvorum.member.mvcc.kv import without_value
 from kvorum.member.mvcc.reading import Moment
 from kvorum.member.mvcc.revision import before
@@ -53,10 +54,20 @@ _SORT_KEYS: Final[dict[int, Callable[[mvccpb.KeyValue], Any]]] = {
 LoadRecords = Callable[[Sequence[bytes]], list[bytes]]
 """Returns the records of some revisions, in the same order."""
 Parts = list[bytes]
-Walk = Generator[int | None, None, Parts]
+Walk = Generator[int | CorruptRecord | None, None, Parts]
 """A generator that builds a response in steps, and returns its parts. After each step (a
 ``yield``), other requests may read and write. If a step has made the response larger, it yields the
-number of bytes added."""
+number of bytes added. If it yields a `CorruptRecord`, the next step must wait for the repair."""
+
+
+def retrying(read: Callable[[], Any]) -> Generator[CorruptRecord, None, Any]:
+    """Return the result of ``read`` as a part of a `Walk`, which an exception would end."""
+    while True:
+        try:
+            return read()
+        except CorruptRecord as error:
+            damage = error
+        yield damage
 
 
 def has_default_order(request: pb.RangeRequest) -> bool:
@@ -152,9 +163,11 @@ def _at_once(store: Store, request: pb.RangeRequest) -> tuple[bytes, Revision]:
     steps = _walk(request, slices, store.records, _NO_LIMIT)
     while True:
         try:
-            next(steps)
+            step = next(steps)
         except StopIteration as end:
             return b"".join(end.value), store.rev
+        if isinstance(step, CorruptRecord):
+            raise step
 
 
 def walk(moment: Moment, request: pb.RangeRequest, load: LoadRecords, largest: int) -> Walk:
@@ -189,9 +202,10 @@ def _walk(
         # The count includes the whole range, regardless of the limit and the filters.
         count += len(revs)
         if room > 0 and not request.count_only:
-            run = []
+            run: list[Any] = []
             for some in cut(iter(revs[:room]), records):
-                run += _sortable(request, some, load)
+                sortable: list[Any] = yield from retrying(partial(_sortable, request, some, load))
+                run += sortable
                 yield None
             # Each run is sorted separately, because sorting everything at the end would take too
             # long for one step.
@@ -290,7 +304,8 @@ def read_slowly(
         yield None
     parts: Parts = []
     while waiting:
-        parts.append(encode_kvs(load(waiting.pop()), prefix))
+        records: list[bytes] = yield from retrying(partial(load, waiting.pop()))
+        parts.append(encode_kvs(records, prefix))
         yield len(parts[-1])
     parts.reverse()
     return parts

@@ -3,7 +3,8 @@ chosen operations.
 
 All compares and checks, including those of nested transactions, use the state before the
 transaction, and are completed before the first write. Once writing has started, nothing may fail,
-because a member that stopped in the middle would differ from the others.
+because a member that stopped in the middle would differ from the others. So if a damaged record is
+only needed for the response, that part is read later, after the repair.
 """
 
 from __future__ import annotations
@@ -11,12 +12,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple, cast
 
 from kvorum.common import errors
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb.wire import delimited, delimited_head, int64_field
 from kvorum.common.types import LeaseID, Revision, RevKey
+from kvorum.member.backend import CorruptRecord
 from kvorum.member.mvcc.reading import LARGE, LargeRead, Moment
 from kvorum.member.mvcc.store import Store, WriteTxn
 from kvorum.member.server.kv.compares import Compares
@@ -31,6 +34,7 @@ from kvorum.member.server.kv.ranges import (
     is_long,
     pace,
     read_slowly,
+    retrying,
     walk,
 )
 
@@ -248,11 +252,16 @@ def _put_together(chosen: Steps, answers: list[Parts]) -> Parts:
     return parts
 
 
-def execute_put(write: WriteTxn, put: pb.PutRequest) -> bytes:
+def execute_put(write: WriteTxn, put: pb.PutRequest) -> bytes | Unfinished:
     """Execute a put. Return the body of the PutResponse, which contains the previous key-value pair
     if it was requested."""
-    previous = _put(write, put)
-    return b"" if previous is None else delimited(2, write.store.record(previous))
+    store, previous = write.store, _put(write, put)
+    if previous is None:
+        return b""
+    try:
+        return delimited(2, store.record(previous))
+    except CorruptRecord:
+        return Unfinished(_pair_at(store, previous), store.moment())
 
 
 def _put(write: WriteTxn, put: pb.PutRequest) -> RevKey | None:
@@ -263,7 +272,7 @@ def _put(write: WriteTxn, put: pb.PutRequest) -> RevKey | None:
         write.ranges += 1
         store = write.store
         previous = store.index.live(put.key)
-        if previous is not None:
+        if previous is not None and (put.ignore_value or put.ignore_lease):
             kept = store.pairs([previous], sys.maxsize if put.ignore_value else 0)[0]
             value = kept.value if put.ignore_value else value
             lease = kept.lease if put.ignore_lease else lease
@@ -299,7 +308,7 @@ def _delete(write: WriteTxn, delete: pb.DeleteRangeRequest, room: Room | None) -
     write.ranges += 1
     if room.has(_width(store, delete.key, delete.range_end)):
         # Even a few keys may have large values, which is noticed while reading them.
-        with suppress(LargeRead):
+        with suppress(LargeRead, CorruptRecord):
             before = encode_kvs(store.range_kvs(delete.key, delete.range_end).kvs, _PREV_KVS)
             deleted = write.delete_range(delete.key, delete.range_end)
             room.use(deleted, len(before))
@@ -361,15 +370,16 @@ def _execute(write: WriteTxn, chosen: Steps, answer: bool) -> list[OpReply]:
 def _answer_put(store: Store, previous: RevKey, room: Room) -> OpReply:
     """Return the response to a put with the previous key-value pair, which is read later if the
     request has used up its ``room``."""
-    if not room.has(1):
-        return Later(_PUT, b"", _pair_at(store, previous), store.rev)
-    pair = delimited(2, store.record(previous))
-    room.use(1, len(pair))
-    return _response_op(_PUT, pair, store.rev)
+    if room.has(1):
+        with suppress(CorruptRecord):
+            pair = delimited(2, store.record(previous))
+            room.use(1, len(pair))
+            return _response_op(_PUT, pair, store.rev)
+    return Later(_PUT, b"", _pair_at(store, previous), store.rev)
 
 
 def _pair_at(store: Store, previous: RevKey) -> Walk:
-    pair = store.record(previous)
+    pair: bytes = yield from retrying(partial(store.record, previous))
     yield len(pair)
     return [delimited_head(2, len(pair)), pair]
 
@@ -387,7 +397,7 @@ def _answer_range(
         if is_quick:
             width = 0 if request.count_only else request.limit
         if room.has(width):
-            with suppress(LargeRead):
+            with suppress(LargeRead, CorruptRecord):
                 body, revision = execute_range(store, request)
                 room.use(width, len(body))
                 return _response_op(_RANGE, body, revision)

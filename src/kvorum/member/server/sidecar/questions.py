@@ -13,7 +13,7 @@ from itertools import islice
 from math import isfinite
 from typing import Any, Final
 
-from kvorum.common import log
+from kvorum.common import errors, log
 from kvorum.common.config import ServerConfig
 from kvorum.common.process import resident_bytes
 from kvorum.common.telemetry import BackupMetrics, Telemetry
@@ -25,6 +25,7 @@ from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.cluster.peer_hashes import PeerHashes
 from kvorum.member.server.consensus.awaited import RequestFailed, until_fresh
 from kvorum.member.server.parts import ServerParts
+from kvorum.member.server.repair.manifest import Fault
 
 PIECE: Final = 1000
 """Number of watches to count before other tasks get a turn."""
@@ -98,7 +99,29 @@ class Questions:
             self.parts.peers.departures.encoded(),
             raft.intake.last_entry,
             {int(id): self._contact(id) for id in state.cluster.members},
+            self._integrity(),
         )
+
+    def _integrity(self) -> bytes:
+        from kvorum.common.pb import insightpb  # a start does not need it
+
+        repair = self.parts.repair
+        facts = repair.manifest.facts
+        faults: dict[str, insightpb.Integrity.Fault.ValueType] = {
+            Fault.SUSPECT: insightpb.Integrity.DAMAGED_DATABASE,
+            Fault.DIVERGED: insightpb.Integrity.DIVERGED,
+            Fault.LOG_LOST: insightpb.Integrity.LOST_LOG,
+        }
+        return insightpb.Integrity(
+            agreed=round(repair.agreed * 1000) or None,
+            scrubbed=round(facts.last_scrub * 1000) or None,
+            outliers=sorted(repair.outliers()),
+            disputed=repair.refusal is errors.Corrupt,
+            damaged=len(repair.records.damaged),
+            blocked=repair.refusal is errors.Repairing,
+            last_fault=faults.get(facts.last_fault, insightpb.Integrity.NONE),
+            last_repair=round(facts.last_repair * 1000) or None,
+        ).SerializeToString()
 
     def _contact(self, member: MemberID) -> tuple[bool, float]:
         raft = self.parts.consensus.raft

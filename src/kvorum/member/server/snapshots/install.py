@@ -30,6 +30,7 @@ from kvorum.common.log import get_logger
 from kvorum.common.telemetry import Gauge
 from kvorum.common.types import Index
 from kvorum.member.backend import FILE_NAME, Backend, Bucket, CorruptError
+from kvorum.member.backend.check import check_file
 from kvorum.member.backend.image import image_value, is_image
 from kvorum.member.raft.types import Snapshot
 from kvorum.member.server.snapshots.goimport import made_usable
@@ -187,10 +188,15 @@ def _adopt(database: Path, target: Path, index: Index, placing: threading.Lock) 
 
 
 def _check(database: Path, target: Path, index: Index) -> None:
-    """Raise SnapError unless the file is a database that includes the entry at ``index``. This
-    reads only the start of the file. If the log contained a snapshot without a usable database,
-    this member could not start again."""
+    """Raise SnapError unless the file is a database that includes the entry at ``index``. If the
+    log contained a snapshot without a usable database, this member could not start again.
+
+    A Kvorum file is checked completely, because the sender has copied its pages without reading
+    them. A bbolt file is checked when it is converted.
+    """
     try:
+        if is_image(database):
+            check_file(database, records=True)
         found = _index_of(database)
     except (BoltError, CorruptError, KeyError) as error:
         # KeyError means that there is no bucket with the index.

@@ -6,6 +6,7 @@ from __future__ import annotations
 from time import perf_counter
 
 from kvorum.common.telemetry import ClientMetrics
+from kvorum.member.backend import CorruptRecord
 from kvorum.member.mvcc.watch.hub import WatchHub
 from kvorum.member.server.consensus.applied import Applied
 
@@ -50,6 +51,8 @@ class TimedWatches:
         try:
             # Watchers that start at an old revision read the history, one part in each step.
             more = self._hub.sync_step()
+        except CorruptRecord:
+            raise  # the caller repeats the step after the repair
         except Exception:
             self._hub.break_off()
             raise

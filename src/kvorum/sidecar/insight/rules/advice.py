@@ -82,17 +82,17 @@ def rejoining(launch: pb.Launch) -> str:
     return f"This command {old} and starts it, so that it copies the data from the others."
 
 
-def rejoin(learner: pb.MemberReport, members: Iterable[pb.MemberReport]) -> str:
-    """Return the command that starts a removed member as the ``learner`` that was added in its
-    place. It keeps its settings, and its old data is set aside: see `member.bootstrap.rejoin`."""
-    launch = learner.launch
-    if not learner.learner or not launch.data_dir or not start(launch):
+def rejoin(successor: pb.MemberReport, members: Iterable[pb.MemberReport]) -> str:
+    """Return the command that starts a removed member as the ``successor`` that was added in its
+    place. It keeps its settings, and its old data is set aside (`member.server.repair.rejoin`)."""
+    launch = successor.launch
+    if not launch.data_dir or not start(launch):
         return ""
     if launch.by == pb.Launch.KUBERNETES:
         # With an empty volume, the pods of deploy/ join by themselves.
         claim = _kubectl(launch, "delete", "--wait=false", "pvc", f"data-{launch.name}")
         return f"{claim} && {revive(launch)}"
-    urls = [url for one in members if one.id != learner.id for url in one.peer_urls]
+    urls = [url for one in members if one.id != successor.id for url in one.peer_urls]
     mark = f"echo {join(urls)} > {quote(f'{launch.data_dir}/joining-again')}"
     if launch.by in _CONTAINERS:
         tool, name = _TOOLS[launch.by], quote(launch.name)
@@ -134,6 +134,22 @@ def _kubectl(launch: pb.Launch, *words: str) -> str:
 def replace(member: pb.MemberReport) -> str:
     """Return the command that replaces a member, or prints the steps to do so."""
     return f"kvorumctl member replace {quote(member.name)}"
+
+
+def add_again(member: pb.MemberReport, members: Iterable[pb.MemberReport]) -> str:
+    """Return the command that replaces a member that has stopped because of damage with a new one
+    in the same role. Its next start finds the new member, and sets its old files aside."""
+    others = [one for one in members if not (one.silence or one.learner)]
+    urls = [url for one in others for url in one.client_urls]
+    if not (member.peer_urls and urls):
+        return replace(member)
+    program = ["kvorumctl", f"--endpoints={','.join(urls)}", "member"]
+    add = [*program, "add", member.name, f"--peer-urls={','.join(member.peer_urls)}"]
+    steps = [
+        join([*program, "remove", f"{member.id:x}"]),
+        join(add + ["--learner"] * member.learner),
+    ]
+    return " && ".join(filter(None, [*steps, start(member.launch)]))
 
 
 def grow(members: Sequence[pb.MemberReport]) -> tuple[str, str]:

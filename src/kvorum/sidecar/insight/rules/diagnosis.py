@@ -6,7 +6,16 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules import backups, certificates, links, odd, quorum, room, senders
+from kvorum.sidecar.insight.rules import (
+    backups,
+    certificates,
+    integrity,
+    links,
+    odd,
+    quorum,
+    room,
+    senders,
+)
 from kvorum.sidecar.insight.rules.facts import facts
 from kvorum.sidecar.insight.rules.scene import Scene
 from kvorum.sidecar.insight.rules.stopped import explain
@@ -24,10 +33,13 @@ RULES: Final = (
     Rule("no-majority", quorum.no_majority, "Writes work again."),
     Rule("no-leader", quorum.no_leader, "The cluster has a leader again."),
     Rule("corrupt", room.corrupt, "The CORRUPT alarm was cleared."),
+    Rule("diverged", integrity.diverged, "The members have the same data again."),
+    Rule("damaged-records", integrity.damaged_records, "{member} has no damaged records any more."),
     Rule("full", room.full, "Writes work again: the database has free space."),
     Rule("stray-alarm", quorum.stray_alarm, "The leftover alarm was cleared."),
     Rule("slow-disk", odd.slow_disk, "{member}'s disk is fast again."),
     Rule("damaged-disk", odd.damaged_disk, "No more damage has been found since {member} started."),
+    Rule("replaced", integrity.replaced, "{member} has needed no repair for a day."),
     Rule("not-yet-valid", links.too_early, "{member} is no longer affected by a wrong clock."),
     Rule("cut-off", links.cut_off, "{member} is no longer cut off."),
     Rule("link", links.broken, "The members can connect to {member} again."),

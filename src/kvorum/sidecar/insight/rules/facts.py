@@ -6,7 +6,7 @@ from math import inf
 from typing import Final
 
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules import backups
+from kvorum.sidecar.insight.rules import backups, integrity
 from kvorum.sidecar.insight.rules.certificates import SOON, endings
 from kvorum.sidecar.insight.rules.limits import SLOW_SYNC
 from kvorum.sidecar.insight.rules.odd import SLOW_CALL
@@ -37,7 +37,7 @@ HANGING: Final = 5.0
 
 def facts(scene: Scene) -> list[pb.Fact]:
     """Answer all questions that apply to this cluster, in the order of `pb.Fact.Question`."""
-    looks = (writes, survives, space, backups.fact, certificates)
+    looks = (writes, survives, space, backups.fact, certificates, integrity.fact)
     found = []
     for question, look in zip(pb.Fact.Question.values(), looks, strict=True):
         fact = look(scene)
@@ -131,6 +131,10 @@ def survives(scene: Scene) -> pb.Fact:
         detail = f"{names} {is_or_are(len(missing))} not responding"
     elif scene.detached:
         detail = f"{scene.detached[0].name} is not in contact with the leader"
+    elif scene.diverged:
+        detail = f"{scene.diverged[0].name}'s data differs"
+    elif blocked := [member for member in scene.present if member.integrity.blocked]:
+        detail = f"{blocked[0].name} is waiting for a damaged record"
     elif late:
         detail = f"{late[0].name} is {late[0].behind:,} entries behind"
     else:

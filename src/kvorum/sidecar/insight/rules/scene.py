@@ -121,8 +121,18 @@ class Scene(NamedTuple):
     @property
     def current(self) -> list[pb.MemberReport]:
         """The voters that take part in writes and keep up with them."""
-        detached = self.detached
-        return [one for one in self.present if not self.lags(one) and one not in detached]
+        excluded = [*self.detached, *self.diverged]
+        return [
+            one
+            for one in self.present
+            if not (self.lags(one) or one.integrity.blocked or one in excluded)
+        ]
+
+    @property
+    def diverged(self) -> list[pb.MemberReport]:
+        """The members whose data differs from that of the majority, or may do so."""
+        outliers = {id for member in self.answering for id in member.integrity.outliers}
+        return [one for one in self.members if one.id in outliers or one.integrity.disputed]
 
     @property
     def spare(self) -> int:

@@ -7,7 +7,7 @@ from shlex import quote
 from typing import Final
 
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules.advice import largest_files, machine, replace, resuming, start
+from kvorum.sidecar.insight.rules.advice import add_again, largest_files, machine, resuming, start
 
 _WHY: Final = {
     pb.LastWords.OTHER: "of an error",
@@ -44,7 +44,7 @@ def explain(findings: Iterable[pb.Finding], members: Sequence[pb.MemberReport]) 
         _advise_start(finding, member)
         if words.cause == pb.LastWords.DAMAGED:
             if has_majority:
-                finding.command, finding.on = replace(member), ""
+                finding.command = add_again(member, members)
             else:
                 finding.command = f"kvorumutl verify {quote(words.place)}" if words.place else ""
 
@@ -91,7 +91,8 @@ def what_to_do(words: pb.LastWords) -> str:
         case pb.LastWords.DAMAGED:
             return (
                 "It could not repair the file with help from other members. If a majority of them"
-                " is running, replace this member. If there are no others, restore a backup."
+                " is running, remove this member and add it again, which loses no data. Otherwise,"
+                " the last line of its log says what is lost, and how to continue."
             )
         case pb.LastWords.PORT_IN_USE:
             port = place.rpartition(":")[2]

@@ -46,6 +46,8 @@ function lines(now) {
     { head: "CPU", cell: ({ cpu }) => known(cpu, (part) => share(part, 1)), fields: ["cpu"] },
     { head: "Certificate", cell: (member) => known(firstEnd(member), (end) => age((end - now) / 1000)), fields: ["certificates"] },
     { head: "Alarms", cell: (member) => (isSilent(member) ? undefined : (member.alarms ?? []).join(", ") || "none"), fields: ["alarms"] },
+    { head: "Data last agreed", cell: ({ integrity }) => known(integrity?.agreed, (time) => html`<${Time} at=${number(time)} />`), fields: ["integrity"] },
+    { head: "Last scrub", cell: ({ integrity }) => known(integrity?.scrubbed, (time) => html`<${Time} at=${number(time)} />`), fields: ["integrity"] },
     { head: "Version", cell: releaseOf, fields: ["version", "release"] },
     { head: "Started", cell: ({ started }) => known(started, (time) => html`<${Time} at=${number(time)} />`), fields: ["started"] },
   ];

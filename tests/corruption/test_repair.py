@@ -9,23 +9,29 @@ import random
 import subprocess
 from collections.abc import Callable
 from contextlib import closing, suppress
-from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from socket import create_connection
 from typing import Any
 
 import pytest
+from corruption.clusters import (
+    MANY,
+    agree,
+    call,
+    fill,
+    flip,
+    single_member_with_lost_record,
+    value,
+    write_index,
+)
 from crash.damage import LogFile
 from support.member import OURS, Member, MemberFactory, start_cluster
 from support.rpc import (
-    COMPACT,
     DELETE_RANGE,
-    HASH_KV,
     MEMBER_LIST,
     PUT,
     RANGE,
-    TXN,
     Client,
     Rpc,
     RpcFailed,
@@ -33,52 +39,19 @@ from support.rpc import (
 from support.wait import wait_for
 
 from kvorum.client import Client as Db
-from kvorum.common.errors import Code, DamagedRecord
-from kvorum.common.pb import etcdserverpb as pb
-
-MANY = 60
-
-
-def value(number: int) -> bytes:
-    return b"value-%03d-" % number * 20
-
-
-def flip(member: Member, what: bytes, bit: int = 1) -> int:
-    """Flip a bit in every copy of some bytes in a stopped member's database."""
-    path = member.database()
-    data = bytearray(path.read_bytes())
-    found, at = 0, data.find(what)
-    while at >= 0:
-        data[at + len(what) // 2] ^= bit
-        found, at = found + 1, data.find(what, at + 1)
-    path.write_bytes(data)
-    return found
-
-
-def fill(client: Client) -> None:
-    for number in range(MANY):
-        client.call(PUT, key=b"k%03d" % number, value=value(number))
-
-
-@pytest.fixture
-def three(members: MemberFactory, kvorum: Path) -> list[Member]:
-    made = [members(kvorum, name=f"m{number}") for number in range(3)]
-    start_cluster(made)
-    with Client(made[0].endpoint) as client:
-        fill(client)
-    return made
+from kvorum.common.errors import Code, DamagedRecord, DamagedResponse
 
 
 def test_other_members_replace_what_the_disk_has_changed(three: list[Member]) -> None:
-    ill = three[2]
+    damaged = three[2]
     # What follows the index is read at the start, and the rest when a client needs it.
-    ill.stop()
-    assert flip(ill, value(7))
-    assert flip(ill, value(30))
+    damaged.stop()
+    assert flip(damaged, value(7))
+    assert flip(damaged, value(30))
     # The key of a revision, so that its record cannot be found.
-    assert flip(ill, (20).to_bytes(8, "big") + b"_" + bytes(8))
-    ill.start()
-    with Client(ill.endpoint) as client:
+    assert flip(damaged, (20).to_bytes(8, "big") + b"_" + bytes(8))
+    damaged.start()
+    with Client(damaged.endpoint) as client:
         for number in range(MANY):
             [found] = client.call(RANGE, key=b"k%03d" % number, serializable=True).kvs
             assert found.value == value(number)
@@ -86,21 +59,20 @@ def test_other_members_replace_what_the_disk_has_changed(three: list[Member]) ->
 
 
 def test_a_watch_receives_what_is_repaired_meanwhile(three: list[Member]) -> None:
-    ill = three[2]
-    with Client(ill.endpoint) as client:
-        # This writes the index. A start reads only what follows it.
-        client.call(COMPACT, revision=2, physical=True)
-    ill.stop()
+    damaged = three[2]
+    call(damaged, PUT, key=b"last")  # a start reads the last record
+    write_index(damaged)
+    damaged.stop()
     for number in range(1, MANY, 2):
-        assert flip(ill, value(number))
-    ill.start()
-    with Db(ill.endpoint) as db:
+        assert flip(damaged, value(number))
+    damaged.start()
+    with Db(damaged.endpoint) as db:
         db.put("new", "")  # in memory, while the rest is on disk
         with db.watch(prefix="k", after=2) as changes:
             entries = [changes.wait(10).entry for _ in range(1, MANY)]
     assert [one.value for one in entries if one] == [value(number) for number in range(1, MANY)]
-    assert b"\nkvorum_damaged_records_repaired_total 30\n" in ill.http("/metrics")[1]
-    doctor = [OURS.with_name("kvorumctl"), f"--endpoints={ill.endpoint}", "doctor"]
+    assert b"\nkvorum_damaged_records_repaired_total 30\n" in damaged.http("/metrics")[1]
+    doctor = [OURS.with_name("kvorumctl"), f"--endpoints={damaged.endpoint}", "doctor"]
     shown = subprocess.run(doctor, capture_output=True, text=True, check=False).stdout
     assert "m2's disk damages data. 30 records were repaired" in " ".join(shown.split()), shown
 
@@ -123,15 +95,15 @@ def noise(path: Path) -> None:
 
 @pytest.mark.parametrize("damage", [Path.unlink, zeros, half, noise])
 def test_a_lost_database_is_fetched(three: list[Member], damage: Callable[[Path], None]) -> None:
-    ill = three[2]
-    ill.stop()
+    damaged = three[2]
+    damaged.stop()
     with Client(three[0].endpoint) as client:
         client.call(PUT, key=b"later", value=b"")  # so that the log is behind, too
-    damage(ill.database())
-    ill.start()
+    damage(damaged.database())
+    damaged.start()
     agree(three)
-    ill.stop()
-    ill.start()
+    damaged.stop()
+    damaged.start()
     agree(three)
 
 
@@ -151,21 +123,21 @@ def answers(port: int) -> bool:
 def test_nothing_is_taken_from_a_member_that_is_behind(
     members: MemberFactory, kvorum: Path, damage: Callable[[Path], None]
 ) -> None:
-    late, other, ill = made = [
+    late, other, damaged = made = [
         members(kvorum, name=f"m{number}", flags=["--snapshot-count=10"]) for number in range(3)
     ]
     start_cluster(made)
     late.stop()
     with Client(other.endpoint) as client:
         fill(client)
-    with Client(ill.endpoint) as client:
+    with Client(damaged.endpoint) as client:
         client.call(RANGE, key=b"k")  # linearizable, so that all is applied
-    ill.stop()
+    damaged.stop()
     other.stop()
-    damage(ill.database())
+    damage(damaged.database())
     late.spawn()
     wait_for(lambda: answers(late.peer_port), "the late member")
-    ill.start()
+    damaged.start()
     other.start()
     agree(made)
 
@@ -213,19 +185,28 @@ def empty_log(member: Member) -> None:
     member.database().unlink()
 
 
-@pytest.mark.parametrize(
-    "damage", [flipped_entry, no_log, short_log, other_type, half_a_log, empty_log]
-)
-def test_who_has_lost_its_log_joins_again(
+@pytest.mark.parametrize("damage", [half_a_log, empty_log])
+def test_a_fetched_database_makes_up_for_lost_entries(
+    three: list[Member], damage: Callable[[Member], None]
+) -> None:
+    damaged = three[2]
+    damaged.stop()
+    damage(damaged)
+    damaged.start()
+    agree(three)
+
+
+@pytest.mark.parametrize("damage", [flipped_entry, no_log, short_log, other_type])
+def test_a_member_that_has_lost_its_log_joins_again(
     three: list[Member], damage: Callable[[Member], None]
 ) -> None:
     """Under another id, because nobody knows what it has forgotten."""
-    ill = three[2]
+    damaged = three[2]
     with Client(three[0].endpoint) as client:
         former = {one.ID for one in client.call(MEMBER_LIST).members}
-    ill.stop()
-    damage(ill)
-    ill.start()
+    damaged.stop()
+    damage(damaged)
+    damaged.start()
     with Client(three[0].endpoint) as client:
 
         def is_voter() -> bool:
@@ -235,26 +216,6 @@ def test_who_has_lost_its_log_joins_again(
         wait_for(is_voter, "three voters")
         assert len(former & {one.ID for one in client.call(MEMBER_LIST).members}) == 2
     agree(three)
-
-
-def agree(members: list[Member]) -> None:
-    hashes = [
-        wait_for(partial(content, member), f"an answer of {member.name}") for member in members
-    ]
-    assert len(set(hashes)) == 1
-
-
-def content(member: Member) -> int | None:
-    """Return the hash of a member's keys, or None while it starts again to replace a file."""
-    try:
-        with Client(member.endpoint) as client:
-            client.call(RANGE, key=b"k")  # linearizable, so that all is applied
-            assert len(client.call(RANGE, key=b"k", range_end=b"l", serializable=True).kvs) == MANY
-            return int(client.call(HASH_KV).hash)
-    except RpcFailed as error:
-        if error.reply.code != Code.UNAVAILABLE.name:
-            raise
-        return None
 
 
 def test_a_member_alone_builds_its_database_from_the_log(
@@ -272,24 +233,13 @@ def test_a_member_alone_builds_its_database_from_the_log(
 def test_a_member_alone_names_its_loss_and_serves_the_rest(
     members: MemberFactory, kvorum: Path
 ) -> None:
-    member = members(kvorum).start()
-    with Client(member.endpoint) as client:
-        fill(client)
-        # This writes the index. A start reads only what follows it.
-        client.call(COMPACT, revision=5, physical=True)
-    member.stop()
-    assert flip(member, value(7))
-    member.start()
+    member = single_member_with_lost_record(members(kvorum), 7)
     with Client(member.endpoint) as client:
         assert lost(client, RANGE, key=b"k007")
-        # Whatever needs the value is refused, and changes nothing.
-        assert lost(client, PUT, key=b"k007", ignore_value=True)
-        assert lost(client, TXN, compare=[pb.Compare(key=b"k007", target="VALUE", value=b"")])
-        revision = client.call(RANGE, key=b"k000").header.revision
-        assert revision == MANY + 1
         # The rest is served, and the change itself does not need the former value.
         assert len(client.call(RANGE, key=b"k008", range_end=b"l").kvs) == MANY - 8
-        assert lost(client, PUT, key=b"k007", value=b"new", prev_kv=True)
+        with pytest.raises(RpcFailed, match=DamagedResponse.message):
+            client.call(PUT, key=b"k007", value=b"new", prev_kv=True)
         assert client.call(RANGE, key=b"k007").kvs[0].value == b"new"
         assert client.call(DELETE_RANGE, key=b"k", range_end=b"l").deleted == MANY
 
@@ -322,7 +272,9 @@ def test_a_database_is_closed_if_its_receiver_leaves(members: MemberFactory, kvo
 
 def test_nobody_can_replace_a_member_that_runs(three: list[Member]) -> None:
     """Nor read anything without knowing the cluster, as a web page could try."""
-    body = json.dumps([three[1].peer_url])
+    with Client(three[1].endpoint) as client:
+        own = client.call(MEMBER_LIST).header.member_id
+    body = json.dumps({"id": own, "peer_urls": [three[1].peer_url]})
 
     def ask(method: str, path: str, headers: dict[str, str]) -> tuple[int, bytes]:
         connection = HTTPConnection("127.0.0.1", three[0].peer_port, timeout=10)
@@ -335,7 +287,7 @@ def test_nobody_can_replace_a_member_that_runs(three: list[Member]) -> None:
         cluster = {"X-Etcd-Cluster-ID": f"{client.call(MEMBER_LIST).header.cluster_id:x}"}
         assert ask("POST", "/kvorum/rejoin", {})[0] == 412
         assert ask("GET", "/kvorum/database", {})[0] == 412
-        assert ask("GET", "/kvorum/record/00", {})[0] == 412
+        assert ask("POST", "/kvorum/records", {})[0] == 412
         status, why = ask("POST", "/kvorum/rejoin", cluster)
         assert (status, b"is running" in why) == (503, True)
         assert len(client.call(MEMBER_LIST).members) == 3

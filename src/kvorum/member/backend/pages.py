@@ -1,0 +1,155 @@
+"""Reads the pages of an LMDB file without LMDB, which aborts the process at some invalid pages.
+
+This is the layout in LMDB's ``mdb.c`` on 64-bit machines, in the machine's own byte order::
+
+    page    number u64, u16, flags u16, end of the offsets u16, u16; then the offsets of its nodes
+    meta    after the header of pages 0 and 1: magic, version (u32), address, map size (u64), two
+            trees (the free list, which starts with the page size, and the list of tables), last
+            page, transaction (u64)
+    tree    32 bytes, then the number of rows and the root page (u64)
+    node    child page u48 (in a branch), key size u16, key, value (in a leaf)
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from kvorum.member.backend.errors import CorruptError
+
+HEADER: Final = struct.Struct("=QHHI")
+META: Final = struct.Struct("=IIQQI92sQQ")
+MAGIC: Final = 0xBEEFC0DE
+IS_META: Final = 0x08
+SUPPORTED: Final = struct.calcsize("P") == 8
+"""Whether this machine's files have the layout above."""
+
+_VERSION: Final = 1
+_IS_BRANCH: Final = 0x01
+_IS_LEAF: Final = 0x02
+_PAGE: Final = struct.Struct("=Q2xHH2x")
+_NODE: Final = struct.Struct("=IHH")
+_TREE: Final = struct.Struct("=32xQQ")
+_NO_PAGE: Final = (1 << 64) - 1
+_MAX_DEPTH: Final = 32
+"""LMDB's own limit. A deeper tree contains a cycle."""
+
+
+class Meta(NamedTuple):
+    """The fields of a meta page. ``transaction`` is the number of the commit that wrote it."""
+
+    magic: int
+    version: int
+    address: int
+    map_size: int
+    page_size: int
+    trees: bytes
+    last_page: int
+    transaction: int
+
+    @property
+    def file_size(self) -> int:
+        return (self.last_page + 1) * self.page_size
+
+
+def newest_meta(fd: int) -> Meta | None:
+    """Return the meta page of the last commit, which LMDB would use, or None if one is damaged."""
+    first = _meta_at(fd, 0)
+    if first is None:
+        return None
+    # The second meta is on page 1, so its offset is the page size.
+    second = _meta_at(fd, first.page_size)
+    if second is None or second.page_size != first.page_size:
+        return None
+    return first if first.transaction >= second.transaction else second
+
+
+def _meta_at(fd: int, offset: int) -> Meta | None:
+    """Return the meta page at ``offset``, or None if there is none."""
+    data = os.pread(fd, HEADER.size + META.size, offset)
+    if len(data) < HEADER.size + META.size:
+        return None
+    flags = HEADER.unpack_from(data)[2]
+    meta = Meta._make(META.unpack_from(data, HEADER.size))
+    is_valid = (meta.magic, meta.version) == (MAGIC, _VERSION) and flags & IS_META
+    return meta if is_valid and meta.page_size else None
+
+
+def count_rows(path: Path) -> int:
+    """Return the number of rows in all tables of a file. Raises CorruptError, OSError."""
+    with closing(_Pages(path)) as pages:
+        return sum(rows for _, rows, _ in pages.tables())
+
+
+def check_headers(path: Path, limits: dict[bytes, int]) -> None:
+    """Raise CorruptError unless the pages of all tables have valid headers. For the tables in
+    ``limits``, only the pages with that many rows at the end are read. Raises OSError."""
+    with closing(_Pages(path)) as pages:
+        for name, rows, root in (*pages.tables(), (b"", *pages.free_list)):
+            remaining = limits.get(name, rows)
+            for _, count in pages.leaves(root):
+                remaining -= count
+                if remaining < 0:
+                    break
+
+
+class _Pages:
+    """An open file that nobody writes to. All methods raise CorruptError."""
+
+    def __init__(self, path: Path) -> None:
+        self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        meta = newest_meta(self._fd)
+        if meta is None:
+            self.close()
+            raise CorruptError("it does not start like an LMDB file")
+        self._meta = meta
+        trees = bytes(4) + meta.trees
+        self.free_list = _TREE.unpack_from(trees)
+        self._tables_root = _TREE.unpack_from(trees, _TREE.size)[1]
+
+    def close(self) -> None:
+        os.close(self._fd)
+
+    def tables(self) -> Iterator[tuple[bytes, int, int]]:
+        """Yield the name, the number of rows and the root page of each table."""
+        for page, count in self.leaves(self._tables_root):
+            for _, key, end in _nodes(page, count):
+                if end + _TREE.size > len(page):
+                    raise CorruptError("the list of tables is damaged")
+                rows, root = _TREE.unpack_from(page, end)
+                yield key, rows, root
+
+    def leaves(self, number: int, depth: int = 0) -> Iterator[tuple[bytes, int]]:
+        """Yield the leaves below a page with their numbers of rows, from last to first."""
+        if number == _NO_PAGE and not depth:
+            return
+        size = self._meta.page_size
+        page = os.pread(self._fd, size, number * size) if number <= self._meta.last_page else b""
+        if len(page) < size or depth > _MAX_DEPTH:
+            raise CorruptError(f"page {number} is missing")
+        own_number, flags, end = _PAGE.unpack_from(page)
+        is_valid = own_number == number and flags in (_IS_BRANCH, _IS_LEAF)
+        if not is_valid or not _PAGE.size < end <= size:
+            raise CorruptError(f"page {number} is damaged")
+        count = (end - _PAGE.size) // 2
+        if flags == _IS_LEAF:
+            yield page, count
+        else:
+            for child, _, _ in reversed(_nodes(page, count)):
+                yield from self.leaves(child, depth + 1)
+
+
+def _nodes(page: bytes, count: int) -> list[tuple[int, bytes, int]]:
+    """Return the child page, the key, and the offset after the key, for each node of a page."""
+    nodes = []
+    for offset in struct.unpack_from(f"={count}H", page, _PAGE.size):
+        start = offset + _NODE.size
+        if start > len(page):
+            raise CorruptError("a page has an invalid offset")
+        low, high, key_size = _NODE.unpack_from(page, offset)
+        nodes.append((low | high << 32, page[start : start + key_size], start + key_size))
+    return nodes

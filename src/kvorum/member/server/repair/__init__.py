@@ -1,0 +1,28 @@
+"""Detects damage to a member's files, and repairs it. docs/damage.md has the fault model.
+
+All modules here keep these invariants:
+
+1. **The result of an entry depends only on the log.** Damage raises `CorruptRecord` or
+   `CorruptError`, which are not `EtcdError`s, so they can delay an entry or stop the member, but
+   never become a response.
+2. **A database has one of two sources:** another member, whose copy is verified first, or this
+   member's log, if the manifest says that the log holds the whole history.
+3. **A member that may have forgotten a vote or an entry does not take part under its old ID.**
+4. **Only a majority can declare a member's data wrong.** Without one, nothing is replaced.
+5. **Nothing is deleted, and nothing blocks the event loop on another member.**
+
+There are three repairs:
+
+=======================  ==========================  ==============================================
+damage                   found by                    repair
+=======================  ==========================  ==============================================
+single records           any read, `scrubber`        `records` fetches them while the member runs
+the rest of a database   `startup_check`,            `replace_db` at the next start, with the help
+                         `scrubber`, `comparison`    of another member's `serve_db`
+the log                  reading it, `log_loss`      `rejoin` at the next start, under a new ID
+=======================  ==========================  ==============================================
+
+A running member never replaces a file. It records what it has found in the `manifest` and stops.
+`startup` then chooses the repair, or refuses to start and gives the operator `advice`. `service`
+connects the parts of a running member.
+"""

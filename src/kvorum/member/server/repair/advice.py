@@ -1,0 +1,105 @@
+"""What a member that cannot repair itself tells the operator: what is lost, and what to run."""
+
+from __future__ import annotations
+
+import time
+from enum import Enum, auto
+from pathlib import Path
+from shlex import join, quote
+
+from kvorum.common.config import ServerConfig
+from kvorum.member.backend import FILE_NAME
+from kvorum.member.membership import ClusterMember
+from kvorum.member.server.repair.rejoin import ClusterView
+from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX, REJOIN_REQUEST
+
+
+class Remains(Enum):
+    """What is left of a member's data."""
+
+    DATABASE = auto()
+    """The database is intact, but the log is not."""
+    MOST_RECORDS = auto()
+    """Only some records of the database are damaged."""
+    NOTHING = auto()
+
+
+def replace_member(config: ServerConfig, view: ClusterView) -> str:
+    """Return the advice for a member whose data a majority of the voters still has."""
+    voters = [one for one in view.members if one != view.own and not one.is_learner]
+    command = _add(config, view, voters)
+    if view.own is not None:
+        command = f"{_member_command(voters, 'remove', f'{view.own.id:x}')} && {command}"
+    return (
+        "No data is lost, because the other members have it. While a majority of the voters is"
+        f" running, run `{command}`, then start this member again"
+    )
+
+
+def force_new_cluster(config: ServerConfig, view: ClusterView, survivor: ClusterMember) -> str:
+    """Return the advice for a cluster in which only a minority still has its data."""
+    return (
+        f"Only if a majority cannot return, restart {survivor.name} once with --force-new-cluster,"
+        " which loses the writes that it has not received. Then run"
+        f" `{_add(config, view, [survivor])}`, and start this member again"
+    )
+
+
+def rejoin_as_founder(config: ServerConfig, url: str) -> str:
+    """Return the advice for a member that is alone, although its cluster has others."""
+    request = Path(config.data_dir) / REJOIN_REQUEST
+    return (
+        f"this member has never had other members, but the one at {url} belongs to its cluster: the"
+        " data directory was lost or rolled back. To join the others again, run"
+        f" `echo {quote(url)} > {quote(str(request))}`, then start this member again. That loses"
+        " what was written to it since then. If it should be a new cluster, stop the former members"
+    )
+
+
+def _add(config: ServerConfig, view: ClusterView, voters: list[ClusterMember]) -> str:
+    role = ["--learner"] if view.own is not None and view.own.is_learner else []
+    urls = f"--peer-urls={','.join(map(str, config.initial_advertise_peer_urls))}"
+    return _member_command(voters, "add", config.name, urls, *role)
+
+
+def _member_command(voters: list[ClusterMember], *arguments: str) -> str:
+    urls = ",".join(url for voter in voters for url in voter.client_urls)
+    return join(["kvorumctl", f"--endpoints={urls}", "member", *arguments])
+
+
+def accept_loss(config: ServerConfig, remains: Remains) -> str:
+    """Return the advice for a member that has the only copy of the data."""
+    if remains is Remains.DATABASE:
+        return (
+            "Writes that were only in the log are lost; usually these are at most those of its last"
+            f" 100 ms. To accept that, run `{_restore(config, None)}`, then start this member again"
+        )
+    restore = (
+        f"restore a backup with `{_restore(config, 'BACKUP')}`, which loses everything that was"
+        " written since"
+    )
+    if remains is Remains.NOTHING:
+        return f"To continue, {restore}"
+    salvage = join(["kvorumutl", "salvage", f"--data-dir={config.data_dir}"])
+    return f"To drop the damaged records and keep the rest, run `{salvage}`. Otherwise, {restore}"
+
+
+def _restore(config: ServerConfig, backup: str | None) -> str:
+    """Return the command that makes a new cluster of one from a backup, or from the member's own
+    database."""
+    suffix = f"{QUARANTINE_SUFFIX}-{int(time.time())}"
+    urls = [str(url) for url in config.initial_advertise_peer_urls]
+    source = [backup or f"{config.member_dir}{suffix}/snap/{FILE_NAME}"]
+    restore = [
+        *("kvorumutl", "snapshot", "restore", *source),
+        *(() if backup else ("--skip-hash-check",)),
+        f"--data-dir={config.data_dir}",
+        *((f"--wal-dir={config.wal_dir}",) if config.wal_dir else ()),
+        f"--name={config.name}",
+        f"--initial-cluster={','.join(f'{config.name}={url}' for url in urls)}",
+        f"--initial-advertise-peer-urls={','.join(urls)}",
+    ]
+    existing = [
+        name for name in (config.wal_dir, config.member_dir) if name and Path(name).exists()
+    ]
+    return " && ".join(map(join, [*(["mv", name, name + suffix] for name in existing), restore]))

@@ -1,0 +1,207 @@
+"""Finds out whether this member's log has lost something that other members rely on.
+
+A log whose end became zeros, or a directory from an earlier machine image, looks like that of a
+member that was merely down. The member would vote twice in a term, or help to elect a leader
+without acknowledged writes. But the other members know better, so a starting member asks them.
+See "Protocol-Aware Recovery for Consensus-Based Storage" (Alagappan et al., FAST 2018).
+
+- A vote or an acknowledgement is on disk before it is sent. If another member has received one
+  that the log lacks, the log is lost.
+- A leader sends entries before they are on its own disk, so lacking those is normal after a crash.
+  But they may have been committed with its help. So the member does not vote for any candidate that
+  lacks them, including itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+from kvorum.common.h2.server.http import HttpRequest, HttpResponse, text_response
+from kvorum.common.log import get_logger
+from kvorum.common.types import Index, MemberID, Term
+from kvorum.member.membership import RaftCluster
+from kvorum.member.raft.core import Raft
+from kvorum.member.raft.types import NONE, EntryID, Message, MsgType
+from kvorum.member.server.errors import BadDataDirectory, LostLog
+from kvorum.member.server.repair.peer_requests import PeerClient, json_of, json_response
+
+PATH: Final = "/kvorum/acknowledgements/"
+"""Followed by the ID of the member that asks, in hex."""
+
+lg = get_logger(__name__)
+
+
+@dataclass(slots=True)
+class _Received:
+    """The last term in which a member has voted, and the last entry that it has acknowledged, with
+    the term in which it did so."""
+
+    vote_term: int = 0
+    ack_term: int = 0
+    ack_index: int = 0
+
+
+class Witness(NamedTuple):
+    """What another member knows: what it has received from this one, the last entry on its disk,
+    its last committed entry, and whether this one is the only voter. ``ack_entry_term`` is the term
+    of the acknowledged entry, or 0 if it is unknown."""
+
+    member: int
+    vote_term: int
+    ack_term: int
+    ack_index: int
+    ack_entry_term: int
+    last_term: int
+    last_index: int
+    commit_term: int
+    commit_index: int
+    is_only_voter: int
+
+
+@dataclass(eq=False, repr=False)
+class LogLossDetector:
+    """Both sides of the check. `record` must be called with each message from another member."""
+
+    raft: Raft
+    cluster: RaftCluster
+    peers: PeerClient
+    _received: dict[MemberID, _Received] = field(default_factory=dict)
+
+    def record(self, message: Message) -> None:
+        """Remember what another member had on its disk when it sent a message."""
+        kind = message.type
+        is_ack = kind is MsgType.APP_RESP
+        # A leader has voted for itself.
+        is_vote = kind is MsgType.HEARTBEAT or kind is MsgType.VOTE or kind is MsgType.VOTE_RESP
+        if message.reject or not (is_ack or is_vote):
+            return  # the member may not have written anything yet
+        received = self._received.get(message.from_)
+        if received is None:
+            if message.from_ not in self.cluster.members:
+                return
+            received = self._received[message.from_] = _Received()
+        if is_vote:
+            received.vote_term = max(received.vote_term, message.term)
+        elif message.term > received.ack_term:
+            received.ack_term, received.ack_index = message.term, message.index
+        elif message.term == received.ack_term and message.index > received.ack_index:
+            received.ack_index = message.index
+
+    def handle(self, request: HttpRequest) -> HttpResponse:
+        """Tell a starting member what this one knows about it."""
+        try:
+            member = MemberID(int(request.path.removeprefix(PATH), 16))
+        except ValueError:
+            return text_response(400, "not a member ID")
+        raft, received = self.raft, self._received.get(member, _Received())
+        log, last = raft.log, raft.log.storage.last_index()
+        # A later leader may have replaced the entry.
+        ack_entry_term = (
+            log.term(Index(received.ack_index)) if raft.term == received.ack_term else 0
+        )
+        witness = Witness(
+            member=raft.id,
+            # This member's own vote survives a restart, and answered a request from that term.
+            vote_term=max(received.vote_term, raft.term if raft.vote == member else 0),
+            ack_term=received.ack_term,
+            ack_index=received.ack_index,
+            ack_entry_term=ack_entry_term or 0,
+            last_term=log.storage.term(last),
+            last_index=last,
+            commit_term=log.term(log.committed) or 0,
+            commit_index=log.committed,
+            is_only_voter=int(self.cluster.voters() == [member]),
+        )
+        return json_response(witness._asdict())
+
+    async def check(self, urls: Iterable[str]) -> None:
+        """Ask the members at these URLs, and ignore those that do not respond. Raises LostLog."""
+        for witness in await asyncio.gather(*[self._ask(url) for url in urls]):
+            if witness is not None and witness.member != self.raft.id:
+                self._check_received(witness)
+                self._restrict_votes(witness)
+
+    async def check_owner(self, urls: Iterable[str]) -> None:
+        """Raise BadDataDirectory if this member is already running at one of its own URLs. Call
+        this before listening for other members."""
+        for url in urls:
+            witness = await self._ask(url)
+            if witness is not None and witness.member == self.raft.id:
+                raise BadDataDirectory(
+                    f"the data directory is a copy: its member {self.raft.id:x} is running at"
+                    f" {url}. To add a member, run `kvorumctl member add`, and start it with an"
+                    " empty directory"
+                )
+
+    async def _ask(self, url: str) -> Witness | None:
+        try:
+            fields: Any = json_of(await self.peers.request([url], f"{PATH}{self.raft.id:x}"))
+            return Witness._make([int(fields[name]) for name in Witness._fields])
+        except (ValueError, TypeError, KeyError, OverflowError):
+            return None
+
+    def _check_received(self, witness: Witness) -> None:
+        term, last = self.raft.term, self.raft.log.last_index()
+        seen = max(witness.vote_term, witness.ack_term)
+        if seen > term:
+            lost = f"a message from this member in term {seen}"
+        elif 0 < witness.vote_term == term and self.raft.vote == NONE:
+            lost = "a vote from this member in that term"
+        elif witness.ack_term == term and not self._has_acknowledged_entry(witness):
+            lost = f"this member's acknowledgement of entry {witness.ack_index}"
+        elif (
+            witness.is_only_voter
+            and self.cluster.voters() == [self.raft.id]
+            and witness.commit_index > last
+        ):
+            lost = f"entry {witness.commit_index}, which only this member can have committed"
+        else:
+            return
+        raise LostLog(
+            f"the log ends at entry {last} in term {term}, but member {witness.member:x} has"
+            f" received {lost}"
+        )
+
+    def _has_acknowledged_entry(self, witness: Witness) -> bool:
+        """An earlier version of the log may be long enough, but have uncommitted entries there."""
+        log, index = self.raft.log, Index(witness.ack_index)
+        if index > log.last_index():
+            return False
+        return not witness.ack_entry_term or log.term(index) in (None, witness.ack_entry_term)
+
+    def _restrict_votes(self, witness: Witness) -> None:
+        raft = self.raft
+        # No correct election is won without a committed entry, so requiring it costs nothing.
+        required = EntryID(Term(witness.commit_term), Index(witness.commit_index))
+        may_have_led = witness.last_term == raft.term and raft.vote == raft.id
+        # A voter can win with its own entries. A learner cannot, so it could block all elections.
+        if may_have_led and witness.member in self.cluster.voters():
+            required = max(required, EntryID(Term(witness.last_term), Index(witness.last_index)))
+        if required > max(raft.min_last_entry, raft.log.last_id()):
+            raft.min_last_entry = required
+            lg.info(
+                "voting only for members that have this entry",
+                term=required.term,
+                index=required.index,
+                known_by=f"{witness.member:x}",
+            )
+
+    def explain_restriction(self) -> None:
+        """Tell the operator why there is no leader, if the restriction may be the cause."""
+        required = self.raft.min_last_entry
+        if required > self.raft.log.last_id():
+            lg.warn(
+                "not voting for members that lack an entry which may have been acknowledged. Start"
+                " all other members. If you cannot, and this member's files were not rolled back,"
+                " restart this member",
+                term=required.term,
+                index=required.index,
+            )
+
+    def lift_restriction(self) -> None:
+        """Vote by Raft's usual rules again. Call this once the member has caught up with a
+        leader."""
+        self.raft.min_last_entry = EntryID(Term(0), Index(0))

@@ -1,0 +1,126 @@
+"""The facts about a data directory that a repair depends on, and that its files cannot show.
+
+A log that starts at entry 1 looks the same whether or not the database was empty at that point. So
+such facts are recorded when they become true, in the file ``member/manifest``: a line of JSON,
+followed by its checksum. If the file is missing or damaged, the defaults allow no repair that
+would need it.
+"""
+
+from __future__ import annotations
+
+import json
+from enum import StrEnum
+from pathlib import Path
+from threading import Lock
+from typing import Any, Final, NamedTuple
+from zlib import crc32
+
+from kvorum.common.directories import durable_rename
+from kvorum.common.log import get_logger
+from kvorum.member.backend import CorruptError, CorruptRecord, DamagedFile
+from kvorum.member.server.errors import DivergedDatabase, IncompleteLog, LostLog
+
+FILE_NAME: Final = "manifest"
+
+lg = get_logger()
+
+
+class Fault(StrEnum):
+    """What a member has found to be wrong with its files."""
+
+    NONE = ""
+    SUSPECT = "suspect"
+    """The database or the index is damaged. A complete check of the database shows which."""
+    DIVERGED = "diverged"
+    """The database has wrong data, although it may pass every local check."""
+    REBUILD_FAILED = "rebuild_failed"
+    """The database was rebuilt from the log, but did not reproduce `Facts.baseline`."""
+    LOG_LOST = "log_lost"
+    """Another member knows of a vote or an entry that the log has lost."""
+
+
+class Facts(NamedTuple):
+    """The content of the manifest. Times are in seconds since 1970, and 0 means never."""
+
+    member_id: int = 0
+    """The ID in the log. If this is set, the member has had a log."""
+    cluster_id: int = 0
+    joined: bool = False
+    """Whether the member joined a running cluster, so that its log may still be empty."""
+    peer_urls: list[str] | None = None
+    """The URLs of the other members, or None if the member has never had a member list."""
+    log_is_complete: bool = False
+    """Whether the database contains nothing but the results of this log's entries."""
+    baseline: list[int] | None = None
+    """For a directory that was taken over from etcd: the index, revision and table digest at that
+    time. Nobody recorded how etcd's database came to be, so a rebuild must reproduce these."""
+    is_copy: bool = False
+    """Set when a repair has copied the data from one member, until all voters have confirmed it."""
+    can_undo_rebuild: bool = False
+    """Whether the last rebuild has set a database aside, as opposed to finding none."""
+    converted: bool = False
+    """Whether etcd's ``db`` has been converted. It is out of date from then on."""
+    fault: str = Fault.NONE
+    """What the next start has to repair."""
+    last_fault: str = Fault.NONE
+    last_repair: float = 0.0
+    last_scrub: float = 0.0
+
+
+class Manifest:
+    """The manifest in a member's directory. ``facts`` is its current content."""
+
+    def __init__(self, member_dir: Path) -> None:
+        self.path = member_dir / FILE_NAME
+        self.facts = _read(self.path)
+        self._lock = Lock()
+
+    def update(self, **changes: Any) -> None:
+        """Change some facts, and block until they are on disk. Any thread may call this. Raises
+        OSError."""
+        with self._lock:
+            facts = self.facts._replace(**changes)
+            if facts == self.facts:
+                return
+            line = json.dumps(facts._asdict()).encode()
+            temporary = self.path.with_name(f"{FILE_NAME}.tmp")
+            temporary.write_bytes(b"%b\n%08x\n" % (line, crc32(line)))
+            durable_rename(temporary, self.path)
+            self.facts = facts
+
+    def record_failure(self, error: BaseException) -> None:
+        """If ``error`` shows damage, make the next start repair it."""
+        fault = fault_of(error)
+        # A suspicion can be cleared by a local check, so it must not replace a known fault.
+        if not fault or (fault is Fault.SUSPECT and self.facts.fault):
+            return
+        try:
+            self.update(fault=fault)
+        except OSError as failure:
+            lg.error("cannot record the damage for the next start", error=failure)
+
+
+def fault_of(error: BaseException) -> Fault:
+    """Return the fault that an error of a running member shows, if any."""
+    if isinstance(error, LostLog):
+        return Fault.LOG_LOST
+    if isinstance(error, IncompleteLog):
+        return Fault.REBUILD_FAILED
+    if isinstance(error, DivergedDatabase):
+        return Fault.DIVERGED
+    if isinstance(error, CorruptError | CorruptRecord | DamagedFile):
+        return Fault.SUSPECT
+    return Fault.NONE
+
+
+def _read(path: Path) -> Facts:
+    try:
+        line, _, checksum = path.read_bytes().partition(b"\n")
+    except FileNotFoundError:
+        return Facts()
+    if not line or checksum != b"%08x\n" % crc32(line):
+        lg.warn("ignored a damaged manifest", path=str(path))
+        return Facts()
+    # A later release may have added fields.
+    fields = json.loads(line)
+    return Facts(**{name: fields[name] for name in Facts._fields if name in fields})

@@ -1,0 +1,248 @@
+"""Replaces damaged records with copies from other members, while the member keeps running.
+
+A read that finds a damaged record raises `CorruptRecord`, and reports it here. The reader then
+waits for the repair without blocking the event loop, and reads the record again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from itertools import islice
+from typing import Final, NamedTuple
+
+from kvorum.common import errors
+from kvorum.common.h2.server.http import HttpRequest, HttpResponse, text_response
+from kvorum.common.jsontext import parse_json
+from kvorum.common.log import get_logger
+from kvorum.member.backend import Bucket, CorruptError, CorruptRecord
+from kvorum.member.backend.sums import SIZE, is_sound, with_sums
+from kvorum.member.membership import ClusterMember, RaftCluster
+from kvorum.member.mvcc.revision import REV_KEY_LEN, main_of
+from kvorum.member.mvcc.store import Store
+from kvorum.member.server.repair.peer_requests import (
+    NOT_KVORUM,
+    PeerClient,
+    json_of,
+    json_response,
+)
+
+PATH: Final = "/kvorum/records"
+MAX_BATCH: Final = 1000
+"""The number of records in one request."""
+BATCH_BYTES: Final = 1 << 20
+"""A response ends with the record that exceeds this size."""
+MAX_DAMAGED: Final = 100_000
+"""If more records than this are damaged, the whole database is replaced."""
+RETRY_SECONDS: Final = 0.25
+READ_WAIT_SECONDS: Final = 5.0
+"""How long a read waits for a repair while members that may have the record do not respond."""
+REBUILD_AFTER_SECONDS: Final = 10.0
+"""How long to wait for such members if the database can also be rebuilt from the log."""
+
+lg = get_logger()
+
+
+class _Copies(NamedTuple):
+    """A member's response. ``absent`` are the revisions that it will never have. ``is_final`` is
+    whether asking again for the others is pointless."""
+
+    member: str
+    records: dict[bytes, bytes]
+    absent: set[bytes]
+    is_final: bool
+
+
+class _Waiter(NamedTuple):
+    revisions: frozenset[bytes]
+    deadline: float
+    done: Callable[[bool], None]
+
+
+class RecordRepairer:
+    """Repairs the records of a store. The owner sets these hooks:
+
+    ``on_repaired`` is called with a revision and the name of the member that had a copy.
+    ``is_blocking`` returns whether a committed entry is waiting for a repair, and ``can_rebuild``
+    whether the log has the whole history.
+    """
+
+    def __init__(self, store: Store, cluster: RaftCluster, peers: PeerClient) -> None:
+        self.on_repaired: Callable[[int, str], None] = lambda revision, member: None
+        self.is_blocking: Callable[[], bool] = lambda: False
+        self.can_rebuild: Callable[[], bool] = lambda: False
+        self.repaired = 0
+        self.damaged: dict[bytes, None] = {}
+        """The revisions that wait for a repair, in the order in which they are requested."""
+        self._store = store
+        self._backend = store.backend
+        self._cluster = cluster
+        self._peers = peers
+        self._loop = asyncio.get_running_loop()
+        self._waiters: list[_Waiter] = []
+        self._wanted = asyncio.Event()
+        self._failing_since: float | None = None
+        store.backend.until_repaired = self.until_repaired
+
+    def add(self, revisions: Iterable[bytes]) -> bool:
+        """Repair these records, as far as they are damaged. Return whether any were unknown."""
+        new = [
+            rev for rev in revisions if rev not in self.damaged and self._backend.is_damaged(rev)
+        ]
+        if new:
+            # New ones come first, because somebody is probably waiting for them.
+            self.damaged = dict.fromkeys(new) | self.damaged
+            self._wanted.set()
+        return bool(new)
+
+    def when_repaired(self, error: CorruptRecord, done: Callable[[bool], None]) -> None:
+        """Call ``done`` in a later iteration of the event loop: with true once the records can be
+        read, or with false if no member has sent them within `READ_WAIT_SECONDS`."""
+        self.add(error.revisions)
+        deadline = self._loop.time() + READ_WAIT_SECONDS
+        self._waiters.append(_Waiter(frozenset(error.revisions), deadline, done))
+        self._wanted.set()
+
+    async def until_repaired(self, error: CorruptRecord) -> None:
+        """Like `when_repaired`, for coroutines. Raises errors.DamagedRecord."""
+        result: asyncio.Future[bool] = self._loop.create_future()
+        self.when_repaired(error, lambda ok: None if result.done() else result.set_result(ok))
+        if not await result:
+            raise errors.DamagedRecord from error
+
+    async def run(self) -> None:
+        """Repair records until canceled. Raises CorruptError if the database must be replaced."""
+        while True:
+            await self._wanted.wait()
+            self._wanted.clear()
+            lost = await self._repair_batch()
+            self._notify_waiters(lost)
+            if self.damaged and self._failing_since is not None:
+                # Nothing more can be done for records that are lost, unless somebody asks.
+                if len(lost) == len(self.damaged):
+                    continue
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(RETRY_SECONDS):
+                        await self._wanted.wait()
+            if self.damaged:
+                self._wanted.set()
+
+    async def _repair_batch(self) -> set[bytes]:
+        """Request some records from all other members. Return those that no member has."""
+        if len(self.damaged) > MAX_DAMAGED:
+            raise self._replacement(f"more than {MAX_DAMAGED} records are damaged")
+        batch = list(islice(self.damaged, MAX_BATCH))
+        responses = await self._fetch(batch)
+        # A compaction, or a database from the leader, also ends the damage.
+        missing = [rev for rev in batch if self._backend.is_damaged(rev)]
+        for rev in batch:
+            del self.damaged[rev]
+        self.damaged |= dict.fromkeys(missing)
+        if len(missing) < len(batch) or not batch:
+            self._failing_since = None
+            return set()
+        if self._failing_since is None:
+            self._failing_since = self._loop.time()
+        is_lost = all(response.is_final for response in responses)
+        absent = {rev for response in responses for rev in response.absent}
+        if self._must_replace(absent.intersection(missing), is_lost=is_lost):
+            raise self._replacement(f"{CorruptRecord(missing)}, and no other member sent a copy")
+        return set(missing) if is_lost else set()
+
+    def _must_replace(self, absent: set[bytes], *, is_lost: bool) -> bool:
+        """Whether to stop and replace the database, because single records cannot be repaired. A
+        member that has no source for a database keeps serving its other keys if it can."""
+        # The others have compacted the record, or the damage has changed its revision. If this
+        # member is still compacting, it may not need the record either.
+        if absent and (self.is_blocking() or not self._store.compactions):
+            return True
+        assert self._failing_since is not None
+        waited = self._loop.time() - self._failing_since
+        if (is_lost or waited >= REBUILD_AFTER_SECONDS) and self.can_rebuild():
+            return True
+        return is_lost and self.is_blocking()
+
+    def _replacement(self, why: str) -> CorruptError:
+        return CorruptError(f"the database {self._backend.path} is damaged: {why}")
+
+    async def _fetch(self, batch: list[bytes]) -> list[_Copies]:
+        """Store the copies that other members send, and return their responses. Slow members are
+        not waited for once any record has arrived."""
+        others = self._cluster.others() if batch else []
+        requests = [asyncio.ensure_future(self._request(member, batch)) for member in others]
+        responses: list[_Copies] = []
+        try:
+            while requests and not any(response.records for response in responses):
+                await asyncio.wait(requests, return_when=asyncio.FIRST_COMPLETED)
+                responses += [request.result() for request in requests if request.done()]
+                requests = [request for request in requests if not request.done()]
+        finally:
+            for request in requests:
+                request.cancel()
+        for response in responses:
+            self._store_copies(response)
+        return responses
+
+    async def _request(self, member: ClusterMember, batch: list[bytes]) -> _Copies:
+        name, body = member.name or f"{member.id:x}", [rev.hex() for rev in batch]
+        reply = await self._peers.request(member.peer_urls, PATH, body, max_body=1 << 31)
+        try:
+            fields = json_of(reply)
+            stored = {
+                bytes.fromhex(rev): b64decode(data) for rev, data in fields["records"].items()
+            }
+            absent = set(map(bytes.fromhex, fields["absent"]))
+            is_final = not fields["behind"]
+        except (ValueError, TypeError, KeyError, AttributeError):
+            # A 404 only shows that the member runs etcd, not that the revision does not exist.
+            return _Copies(name, {}, set(), reply is not None and reply.status == NOT_KVORUM)
+        records = {rev: stored[rev][:-SIZE] for rev in batch if is_sound(rev, stored.get(rev, b""))}
+        return _Copies(name, records, absent, is_final)
+
+    def _store_copies(self, response: _Copies) -> None:
+        repaired = [rev for rev in response.records if self._backend.is_damaged(rev)]
+        for rev in repaired:
+            self._backend.put(Bucket.KEY, rev, response.records[rev])
+            self.on_repaired(main_of(rev), response.member)
+        if repaired:
+            self.repaired += len(repaired)
+            lg.warn(
+                "replaced damaged records",
+                count=len(repaired),
+                revision=main_of(repaired[0]),
+                copied_from=response.member,
+            )
+
+    def _notify_waiters(self, lost: set[bytes]) -> None:
+        now, waiters, self._waiters = self._loop.time(), self._waiters, []
+        for waiter in waiters:
+            if self.damaged.keys().isdisjoint(waiter.revisions):
+                self._loop.call_soon(waiter.done, True)
+            elif now >= waiter.deadline or not lost.isdisjoint(waiter.revisions):
+                self._loop.call_soon(waiter.done, False)
+            else:
+                self._waiters.append(waiter)
+
+    def handle(self, request: HttpRequest) -> HttpResponse:
+        """Send another member the intact records that it requests, with their checksums."""
+        try:
+            wanted = list(map(bytes.fromhex, parse_json(request.body)[:MAX_BATCH]))
+            if not all(len(rev) - REV_KEY_LEN in (0, 1) for rev in wanted):
+                raise ValueError
+        except (ValueError, TypeError, KeyError):
+            return text_response(400, "not a list of revisions")
+        found, absent, is_behind, size = [], [], False, 0
+        for rev in wanted:
+            if size > BATCH_BYTES:
+                break
+            if main_of(rev) > self._store.rev:
+                is_behind = True
+            elif (record := self._backend.intact_revision(rev)) is not None:
+                found.append((rev, record))
+                size += len(record)
+            elif not self._backend.is_damaged(rev):
+                absent.append(rev.hex())
+        records = {rev.hex(): b64encode(stored).decode() for rev, stored in with_sums(found)}
+        return json_response({"records": records, "absent": absent, "behind": is_behind})

@@ -1,0 +1,223 @@
+"""Gives a member that is starting a new database, from another member or from its own log.
+
+The log must be intact, because it has the votes and entries that this member has acknowledged. The
+other member's database is like a snapshot from the leader: it has only committed entries, and the
+log continues after it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import IO, Final
+
+from kvorum.common.config import ServerConfig
+from kvorum.common.directories import fsync_directory, sync_file
+from kvorum.common.log import get_logger
+from kvorum.common.net.urls import parse_url
+from kvorum.common.pb import etcdserverpb as pb
+from kvorum.member.backend import FILE_NAME, INDEX_NAME, CorruptError
+from kvorum.member.backend.check import check_file
+from kvorum.member.backend.database import LOCK_SUFFIX
+from kvorum.member.backend.image import FORMAT
+from kvorum.member.peer.handshake import CLUSTER_ID, IMAGES
+from kvorum.member.peer.http_client import HttpClient
+from kvorum.member.peer.http_connection import HttpConnection, request_head
+from kvorum.member.raft.codec import decode_snapshot
+from kvorum.member.raft.types import NONE, HardState, Snapshot, SnapshotMetadata
+from kvorum.member.server.errors import BadDataDirectory
+from kvorum.member.server.repair.manifest import Fault, Manifest
+from kvorum.member.server.repair.peer_requests import NOT_KVORUM
+from kvorum.member.server.repair.serve_db import LENGTH_BYTES, PATH
+from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX
+from kvorum.member.server.snapshots.goimport import made_usable
+from kvorum.member.snap.convert import remove_partial
+from kvorum.member.snap.newest import open_newest
+from kvorum.member.snap.snapshotter import TEMPORARY_PREFIX, SnapshotFiles
+from kvorum.member.wal.errors import WALError
+from kvorum.member.wal.reading import check_history
+from kvorum.member.wal.snapshot import SnapshotRecord
+
+STALL_SECONDS: Final = 5.0
+"""Seconds without data after which another member is tried."""
+
+lg = get_logger()
+
+
+class NoDatabase(Exception):
+    """Raised when a member has no usable database to send. ``is_final`` is whether asking it again
+    is pointless."""
+
+    def __init__(self, why: str, *, is_final: bool = False) -> None:
+        super().__init__(why)
+        self.is_final = is_final
+
+
+class DatabaseReplacer:
+    """Holds the log open, which also keeps other processes out of the directory. Raises WALError if
+    the log cannot be read."""
+
+    def __init__(self, config: ServerConfig, manifest: Manifest) -> None:
+        self._manifest = manifest
+        self._database = Path(config.snap_dir) / FILE_NAME
+        self._snapshots = SnapshotFiles(Path(config.snap_dir))
+        self._wal, self._log, self._start = open_newest(
+            Path(config.wal_path), self._snapshots, no_fsync=config.unsafe_no_fsync
+        )
+        self.metadata = pb.Metadata.FromString(self._log.metadata)
+
+    def close(self) -> None:
+        self._wal.close()
+
+    async def fetch(self, http: HttpClient, url: str) -> None:
+        """Replace the database with that of the member at ``url``. Raises NoDatabase, and OSError
+        or WALError if this member's disk fails."""
+        received = self._database.with_name(f"{TEMPORARY_PREFIX}-received-{FILE_NAME}")
+        converted = self._database.with_name(f"{TEMPORARY_PREFIX}-{FILE_NAME}")
+        cluster = f"{self.metadata.ClusterID:x}"
+        try:
+            try:
+                snapshot = await _download(http, url, cluster, received)
+                self._check_fits_log(snapshot.metadata)
+                usable = await asyncio.to_thread(_verified, received, converted)
+            except (OSError, ValueError, CorruptError, BadDataDirectory) as error:
+                raise NoDatabase(str(error) or repr(error)) from error
+            self._install(snapshot, usable)
+        finally:
+            remove_partial(received)
+            remove_partial(converted)
+        lg.warn("replaced the damaged database", copied_from=url, index=snapshot.metadata.index)
+
+    def _check_fits_log(self, meta: SnapshotMetadata) -> None:
+        """Raise NoDatabase unless the log can continue after this snapshot."""
+        if meta.index < self._start.index:
+            raise NoDatabase("its database ends before this member's log begins")
+        terms = [self._start.term, *(entry.term for entry in self._log.entries)]
+        at = meta.index - self._start.index
+        if at >= len(terms) or terms[at] == meta.term:
+            return
+        # Entries that were never committed are dropped by the next start if their term is lower.
+        is_dropped = at + 1 == len(terms) or terms[at + 1] < meta.term
+        if meta.index <= self._log.hard_state.commit or not is_dropped:
+            raise NoDatabase(f"its entry {meta.index} differs from the one in this member's log")
+
+    def _install(self, snapshot: Snapshot, database: Path) -> None:
+        """Record the snapshot like one from the leader, then move its database into place. If this
+        is interrupted, the manifest still has the fault, so the next start repeats it."""
+        self._manifest.update(log_is_complete=False, baseline=None, is_copy=True)
+        self._snapshots.save(snapshot)
+        wal, (term, vote, commit) = self._wal, self._log.hard_state
+        _, index, newest = snapshot.metadata
+        if newest > term:
+            term, vote = newest, NONE
+        wal.write(wal.encode_snapshot(SnapshotRecord.of(snapshot.metadata)))
+        wal.write(wal.encode(HardState(term, vote, max(commit, index)), []))
+        wal.sync()  # a start ignores a snapshot beyond the commit index
+        self._quarantine()
+        database.replace(self._database)
+        fsync_directory(self._database.parent)
+
+    def rebuild(self) -> bool:
+        """If the log has the whole history, replace the database with an empty one, which the start
+        then fills. Return whether it has.
+
+        A database that differs from the others is not rebuilt, because its log may be the cause.
+        """
+        facts = self._manifest.facts
+        if not facts.log_is_complete or facts.fault == Fault.DIVERGED:
+            return False
+        try:
+            check_history(self._wal.directory)
+        except WALError as error:
+            lg.warn("cannot rebuild the database from the log", error=str(error))
+            return False
+        self._manifest.update(can_undo_rebuild=False)
+        self._manifest.update(can_undo_rebuild=self._quarantine())
+        self._database.touch(mode=0o600)
+        fsync_directory(self._database.parent)
+        lg.warn("rebuilding the damaged database from the log")
+        return True
+
+    def _quarantine(self) -> bool:
+        """Set the database aside, and delete the files that were built from it. Return whether
+        there was one."""
+        database = self._database
+        for name in (INDEX_NAME, f"received-{INDEX_NAME}"):
+            remove_partial(database.with_name(name))
+        exists = database.exists() and database.stat().st_size > 0
+        if exists:
+            database.replace(database.with_name(FILE_NAME + QUARANTINE_SUFFIX))
+        database.with_name(FILE_NAME + LOCK_SUFFIX).unlink(missing_ok=True)
+        return exists
+
+
+def _verified(received: Path, converted: Path) -> Path:
+    """Return the path of a received database in Kvorum's format, after checking all of it."""
+    usable = made_usable(received, converted)
+    try:
+        check_file(usable, records=True)
+    except CorruptError as error:
+        raise CorruptError(f"its database is damaged, too: {error}") from error
+    return usable
+
+
+async def _download(http: HttpClient, url: str, cluster: str, target: Path) -> Snapshot:
+    """Receive a database, and return its snapshot. Raises NoDatabase, OSError, ValueError."""
+    where = parse_url(url)
+    loop = asyncio.get_running_loop()
+    async with asyncio.timeout(STALL_SECONDS):
+        connection = await http.dialer.connect(where, lambda: HttpConnection(loop))
+    try:
+        with target.open("wb") as file:
+            reply = _Reply(file)
+            headers = [(CLUSTER_ID, cluster), (IMAGES, FORMAT)]
+            connection.begin(reply, request_head("GET", where, PATH, headers, 0))
+            while not reply.whole.done():
+                size = reply.size
+                await asyncio.wait((reply.whole,), timeout=STALL_SECONDS)
+                if not reply.whole.done() and reply.size == size:
+                    raise TimeoutError("the member has stopped sending")
+            reply.whole.result()
+            file.flush()
+            sync_file(file.fileno())
+    finally:
+        connection.abort()
+    return decode_snapshot(bytes(reply.head_bytes[LENGTH_BYTES:]))
+
+
+class _Reply:
+    """Writes the response to a file, except for the snapshot at its start."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self.whole: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.head_bytes = bytearray()
+        self.size = 0
+        self._file = file
+
+    def head(self, status: int, headers: dict[str, str]) -> None:
+        if status == NOT_KVORUM:
+            self.lost(NoDatabase("it runs etcd, which cannot send its database", is_final=True))
+        elif status != 200:
+            self.lost(NoDatabase(f"it responded with status {status}"))
+
+    def data(self, piece: bytes) -> None:
+        self.size += len(piece)
+        head = self.head_bytes
+        while piece:
+            wanted = LENGTH_BYTES
+            if len(head) >= LENGTH_BYTES:
+                wanted += int.from_bytes(head[:LENGTH_BYTES], "big")
+            missing = wanted - len(head)
+            if missing <= 0:
+                self._file.write(piece)
+                return
+            head += piece[:missing]
+            piece = piece[missing:]
+
+    def done(self) -> None:
+        if not self.whole.done():
+            self.whole.set_result(None)
+
+    def lost(self, error: Exception) -> None:
+        if not self.whole.done():
+            self.whole.set_exception(error)

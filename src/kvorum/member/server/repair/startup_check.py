@@ -1,0 +1,217 @@
+"""Checks the files of a starting member before it uses them.
+
+A small database is checked completely, with its index. That would take too long for a large one,
+so only what the start reads is checked, and the rest is left to reads and the `scrubber`.
+
+LMDB can still crash the process at a page that was not checked. So a start leaves a marker while it
+reads the database, and a running member leaves a crash report. Either makes the next start check
+everything.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from kvorum.common.config import ServerConfig
+from kvorum.common.directories import fsync_directory
+from kvorum.common.log import get_logger
+from kvorum.member.backend import (
+    INDEX_NAME,
+    Backend,
+    BackendError,
+    Bucket,
+    CorruptError,
+    DamagedFile,
+    pages,
+)
+from kvorum.member.backend.check import SMALL_FILE_ROWS, CorruptRecords, check_file, is_small
+from kvorum.member.backend.database import lock_file
+from kvorum.member.membership import RaftCluster
+from kvorum.member.mvcc.index import Mismatch
+from kvorum.member.mvcc.indexer import WRITE_AT
+from kvorum.member.mvcc.integrity import check_store
+from kvorum.member.mvcc.store import Store
+from kvorum.member.server.errors import BadDataDirectory, DamagedDatabase, LostLog, StartError
+from kvorum.member.server.repair.manifest import Fault, Manifest
+from kvorum.member.wal.names import exists
+
+QUARANTINE_SUFFIX: Final = ".damaged"
+"""The suffix of files and directories that were replaced."""
+REJOIN_REQUEST: Final = "joining-again"
+"""A file in the data directory with the peer URLs of other members. While it exists, the member
+does not start on its old files, but joins its cluster again. An operator can create it, too."""
+
+lg = get_logger()
+
+
+def check_files(database: Path, manifest: Manifest) -> None:
+    """Check the database and its index before they are opened, and delete a damaged index. Raises
+    DamagedDatabase, LockedError."""
+    if manifest.facts.fault == Fault.DIVERGED:
+        raise DamagedDatabase(f"the database {database} differs from those of the other members")
+    if not database.exists() or not database.stat().st_size:
+        return
+    # A file that another process is writing to would look damaged.
+    lock = lock_file(database)
+    try:
+        _check_database(database, is_suspect=manifest.facts.fault == Fault.SUSPECT)
+    except CorruptError as error:
+        raise DamagedDatabase(f"the database {database} is damaged: {error}") from error
+    finally:
+        fcntl.flock(lock, fcntl.LOCK_UN)  # a process that has just forked shares the lock
+        os.close(lock)
+    if manifest.facts.fault == Fault.SUSPECT:
+        # The index was damaged, and entries may have been applied with it, so a scrub is due.
+        manifest.update(fault=Fault.NONE, last_scrub=0.0)
+    _marker(database).touch()
+    _crash_report(database).unlink(missing_ok=True)
+
+
+def undo_failed_rebuild(database: Path, manifest: Manifest) -> None:
+    """If a rebuild has failed, put the damaged database back, which has more data. This can be
+    repeated after an interruption. Raises OSError."""
+    if manifest.facts.fault != Fault.REBUILD_FAILED:
+        return
+    damaged = database.with_name(database.name + QUARANTINE_SUFFIX)
+    database.with_name(INDEX_NAME).unlink(missing_ok=True)
+    if not manifest.facts.can_undo_rebuild:
+        database.unlink(missing_ok=True)
+    elif damaged.exists():
+        damaged.replace(database)
+    fsync_directory(database.parent)
+    # The start finds the original damage again, and now knows that the log is no source.
+    manifest.update(fault=Fault.NONE, log_is_complete=False, baseline=None, last_repair=0.0)
+    lg.warn("could not rebuild the database from the log", path=str(database))
+
+
+def _check_database(database: Path, *, is_suspect: bool) -> None:
+    index, report = database.with_name(INDEX_NAME), _crash_report(database)
+    has_crashed = report.exists() and report.stat().st_size > 0
+    if has_crashed:
+        lg.warn("the previous run crashed", report=report.read_text("utf8", "replace"))
+    # A marker proves nothing, because the last start may have been killed, but is worth a check.
+    is_thorough = is_suspect or has_crashed or _marker(database).exists()
+    if is_thorough or is_small(database):
+        try:
+            check_file(database, records=is_thorough)
+        except CorruptRecords:
+            if is_suspect:  # otherwise, the running member repairs them
+                raise
+    elif pages.SUPPORTED:
+        # The start reads the records that are not in the index yet.
+        limits = {Bucket.KEY.encode(): 2 * WRITE_AT} if index.exists() else {}
+        pages.check_headers(database, limits)
+    if index.exists() and (is_suspect or not _is_intact(index, is_thorough)):
+        lg.warn("the index will be rebuilt", path=str(index))
+        index.unlink()
+
+
+def _is_intact(index: Path, is_thorough: bool) -> bool:
+    try:
+        if is_thorough or is_small(index):
+            check_file(index, records=False)
+    except CorruptError:
+        return False
+    return True
+
+
+def check_small_store(store: Store) -> None:
+    """If a store that was just loaded is small, check its index against the records, and rebuild it
+    if they do not match. Raises CorruptError."""
+    if store.backend.count_revisions() > SMALL_FILE_ROWS:
+        return
+    try:
+        for _ in check_store(store):
+            pass
+    except (Mismatch, DamagedFile) as error:
+        lg.warn("the index does not match the database", error=str(error))
+        store.backend.derived.remove()
+        store.restore()
+
+
+def check_log_is_usable(config: ServerConfig, manifest: Manifest) -> None:
+    """Raise LostLog if the member must not take part under its old ID: because another member knew
+    of entries that its log had lost, or because of a `REJOIN_REQUEST`."""
+    request = Path(config.data_dir) / REJOIN_REQUEST
+    others = request.read_text().split() if request.exists() else []
+    if any(str(url) in others for url in config.initial_advertise_peer_urls):
+        # The command was pasted on the wrong machine, whose data the cluster may depend on.
+        lg.warn("ignored a request to join again that is for another member", path=str(request))
+        request.unlink()
+    elif others and not _is_joining(config, others):
+        raise LostLog(
+            f"{request} requests that the member join its cluster again; to keep its data instead,"
+            " delete that file"
+        )
+    # That member may have restarted and forgotten it, but the entries are still lost.
+    if manifest.facts.fault == Fault.LOG_LOST and not config.force_new_cluster:
+        raise LostLog("the log has lost votes or entries that other members had received")
+
+
+def _is_joining(config: ServerConfig, others: list[str]) -> bool:
+    """Whether the old log was set aside, and the settings are those for joining ``others``."""
+    has_log = exists(Path(config.wal_path))
+    return not has_log and not config.is_new_cluster and set(others) == set(config.other_urls)
+
+
+def check_identity(config: ServerConfig, cluster: RaftCluster) -> None:
+    """Raise BadDataDirectory if the settings are those of one member, and the files those of
+    another. Both would then act under the same ID."""
+    urls = {str(url) for url in config.initial_advertise_peer_urls}
+    owner = cluster.members.get(cluster.local)
+    if owner is None or owner.name == config.name or config.force_new_cluster:
+        return
+    for other in cluster.others():
+        if other.name == config.name and not urls.isdisjoint(other.peer_urls):
+            raise BadDataDirectory(
+                f"{config.data_dir} belongs to {owner.name or f'member {owner.id:x}'}, but this"
+                f" member has the name and the peer URL of {other.name}. Check --data-dir. If"
+                f" {other.name}'s own directory is lost, start it with an empty one and"
+                " --initial-cluster-state=existing"
+            )
+
+
+def report_crashes(database: Path) -> None:
+    """Have Python write a traceback if a signal such as SIGBUS terminates the process."""
+    # The file stays open as long as the process runs.
+    faulthandler.enable(_crash_report(database).open("w"))
+
+
+@contextmanager
+def as_damage(backend: Backend, but: tuple[type[Exception], ...] = ()) -> Iterator[None]:
+    """Turn exceptions in the ``with`` block into DamagedDatabase. The content was written
+    completely, so if it is invalid, it must be damaged. The messages of such exceptions are not
+    passed on, because they may contain keys and values, which do not belong in a log. Exceptions of
+    the types ``but`` are raised unchanged."""
+    try:
+        yield
+    except (StartError, OSError, MemoryError):
+        # These are not caused by the content, or already explain the problem.
+        raise
+    except Exception as error:
+        if isinstance(error, but):
+            raise
+        why = str(error) if isinstance(error, BackendError) else type(error).__name__
+        prefix = f"the database {backend.path} is damaged: "
+        raise DamagedDatabase(prefix + why.removeprefix(prefix)) from error
+
+
+def remove_marker(database: Path) -> None:
+    """Delete the marker, because the start has read the database, or has reported the damage."""
+    _marker(database).unlink(missing_ok=True)
+
+
+def _marker(database: Path) -> Path:
+    """Return the path of the marker. It is not in the directory of the database, because etcd warns
+    about unknown files there."""
+    return database.parent.with_name("reading-database")
+
+
+def _crash_report(database: Path) -> Path:
+    return database.parent.with_name("crash-report")

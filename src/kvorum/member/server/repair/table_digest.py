@@ -1,0 +1,108 @@
+"""A digest of all buckets except the records, which is equal on members that have applied the same
+entries.
+
+It is the sum of one checksum per row, so each change updates it in constant time. The checksums
+cover the meaning of a row instead of its bytes, because etcd encodes some rows differently.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from google_crc32c import value as crc32c
+
+from kvorum.common.jsontext import parse_json
+from kvorum.common.pb import authpb
+from kvorum.member.backend import Backend, Bucket
+from kvorum.member.membership import ClusterMember
+
+Meaning = tuple[object, object]
+"""The essential part of a row, and its details. None means that there is no such part.
+
+Details can differ in a healthy cluster that was taken over from etcd. For example, each member of
+etcd 3.4 hashed passwords with its own salt. So a member's details are corrected if a majority
+disagrees, but without a majority, they are no reason to stop the cluster.
+"""
+
+
+def _lease(key: bytes, value: bytes) -> Meaning:
+    # The stored times depend on each member's flags.
+    return True, None
+
+
+def _member(key: bytes, value: bytes) -> Meaning:
+    member = ClusterMember.from_json(value)
+    return (member.peer_urls, member.is_learner), (member.name, member.client_urls)
+
+
+def _cluster(key: bytes, value: bytes) -> Meaning:
+    if key != b"downgrade":
+        return None, value
+    fields = parse_json(value)
+    return None, fields["target-version"] if fields.get("enabled") else None
+
+
+def _auth(key: bytes, value: bytes) -> Meaning:
+    # A missing row means that authentication is disabled, or that the revision is 1.
+    if key == b"authEnabled":
+        return value == b"\x01" or None, None
+    return None, value if int.from_bytes(value, "big") > 1 else None
+
+
+def _user(key: bytes, value: bytes) -> Meaning:
+    user = authpb.User.FromString(value)
+    return (sorted(user.roles), user.options.no_password), user.password
+
+
+def _role(key: bytes, value: bytes) -> Meaning:
+    permissions = authpb.Role.FromString(value).keyPermission
+    return sorted((one.key, one.range_end, one.permType) for one in permissions), None
+
+
+_MEANINGS: Final[dict[str, Callable[[bytes, bytes], Meaning]]] = {
+    Bucket.LEASE: _lease,
+    Bucket.ALARM: lambda key, value: (True, None),
+    Bucket.MEMBERS: _member,
+    Bucket.MEMBERS_REMOVED: lambda key, value: (None, True),
+    Bucket.CLUSTER: _cluster,
+    Bucket.AUTH: _auth,
+    Bucket.AUTH_USERS: _user,
+    Bucket.AUTH_ROLES: _role,
+}
+"""The bucket ``meta`` is missing, because it describes each member's own progress."""
+
+
+class TableDigest:
+    """Follows the changes to a backend. ``essential`` and ``details`` are the digests of the two
+    parts of a `Meaning`."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self.reload()
+        backend.on_change = self._change
+
+    def reload(self) -> None:
+        """Read all rows, because the content of the backend is new."""
+        self.essential = self.details = 0
+        for bucket in _MEANINGS:
+            for key, value in self._backend.scan(bucket):
+                self._add(1, bucket, key, value)
+
+    def _change(self, bucket: str, key: bytes, value: bytes | None) -> None:
+        if bucket not in _MEANINGS:
+            return
+        previous = self._backend.get(bucket, key)
+        if previous is not None:
+            self._add(-1, bucket, key, previous)
+        if value is not None:
+            self._add(1, bucket, key, value)
+
+    def _add(self, sign: int, bucket: str, key: bytes, value: bytes) -> None:
+        essential, details = _MEANINGS[bucket](key, value)
+        name = bucket.encode() + key
+        # Unlike `repr`, `ascii` does not depend on the Unicode version of Python.
+        if essential is not None:
+            self.essential += sign * crc32c(name + ascii(essential).encode())
+        if details is not None:
+            self.details += sign * crc32c(name + ascii(details).encode())
