@@ -1,0 +1,370 @@
+"""Combinations of damage and other events in which a repair once lost data or members."""
+
+from __future__ import annotations
+
+import os
+import random
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from corruption.clusters import (
+    MANY,
+    agree,
+    call,
+    fill,
+    filled_cluster,
+    flip,
+    frozen,
+    if_value,
+    key,
+    leader_first,
+    refusal,
+    run_advice,
+    single_member_with_lost_record,
+    value,
+    write_index,
+)
+from crash.damage import LogFile, copy_folder, flip_in_the_middle
+from support.binaries import Binaries
+from support.forked import run_tool
+from support.member import Member, MemberFactory, start_all, start_cluster
+from support.rpc import MEMBER_LIST, PUT, RANGE, STATUS, TXN, Client, RpcFailed, rpc_of
+from support.wait import wait_for
+
+from kvorum.common.pb import etcdserverpb as pb
+from kvorum.member.server.repair.manifest import Manifest
+
+MEMBER_ADD = rpc_of("Cluster", "MemberAdd")
+USER_ADD, USER_DELETE, USER_LIST, USER_GRANT = (
+    rpc_of("Auth", name, f"Auth{name}")
+    for name in ("UserAdd", "UserDelete", "UserList", "UserGrantRole")
+)
+PAGE = 4096
+
+
+def damage_log(member: Member) -> None:
+    flip_in_the_middle(LogFile(member.wal_files()[-1], random.Random()))
+
+
+def pages_with(member: Member, text: bytes) -> dict[int, bytes]:
+    data = member.database().read_bytes()
+    pages = {at: data[at : at + PAGE] for at in range(0, len(data), PAGE)}
+    return {at: page for at, page in pages.items() if text in page}
+
+
+def overwrite(member: Member, at: int, data: bytes) -> None:
+    with member.database().open("r+b") as file:
+        os.pwrite(file.fileno(), data, at)
+
+
+def join(new: Member, cluster: list[Member], *, is_learner: bool = False) -> Member:
+    def add() -> bool:
+        try:
+            return bool(call(cluster[0], MEMBER_ADD, peerURLs=[new.peer_url], isLearner=is_learner))
+        except RpcFailed as error:
+            if "unhealthy cluster" not in str(error):
+                raise
+            return False
+
+    wait_for(add, "a new member", every=0.2)
+    new.initial = ",".join(f"{one.name}={one.peer_url}" for one in (*cluster, new))
+    new.flags.append("--initial-cluster-state=existing")
+    new.spawn()
+    wait_for(lambda: new.name in roles(cluster[0]), f"the start of {new.name}", every=0.1)
+    return new
+
+
+def roles(member: Member) -> dict[str, bool]:
+    """Return whether each member that has started is a learner."""
+    return {one.name: one.isLearner for one in call(member, MEMBER_LIST).members if one.name}
+
+
+# Entries
+
+
+def test_an_entry_waits_for_a_record_whose_repair_has_failed(three: list[Member]) -> None:
+    leader, other, follower = leader_first(three)
+    write_index(follower)
+    assert flip(follower, value(2))
+    with frozen(leader, other), pytest.raises(RpcFailed):
+        call(follower, RANGE, key=key(2), serializable=True, timeout=1)
+    assert call(other, TXN, **if_value(2, b"new")).succeeded
+    agree(three)
+    assert call(follower, RANGE, key=key(2)).kvs[0].value == b"new"
+
+
+def test_a_single_member_applies_a_transaction_as_a_replay_would(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    [member] = filled_cluster([members(kvorum)])
+    write_index(member)
+    assert flip(member, value(2))
+    with pytest.raises(RpcFailed, match="UNAVAILABLE"):  # the outcome is unknown, not a refusal
+        call(member, TXN, **if_value(2, b"new"))
+    agree([member])
+    assert call(member, RANGE, key=key(2)).kvs[0].value == b"new"
+
+
+def test_a_single_member_stops_at_a_transaction_that_needs_a_lost_record(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    member = single_member_with_lost_record(members(kvorum), 7)
+    with pytest.raises(RpcFailed, match="UNAVAILABLE"):
+        call(member, TXN, **if_value(7, b"new"))
+    assert "these revisions: 9." in run_advice(refusal(member))
+    agree([member.start()], MANY - 1)
+
+
+def test_two_members_repair_each_other(three: list[Member]) -> None:
+    *running, down = leader_first(three)
+    down.stop()
+    write_index(running[1])
+    agree(running)
+    for number in range(MANY):
+        assert flip(running[number % 2], value(number))
+    with Client(running[0].endpoint) as client, ThreadPoolExecutor(4) as pool:
+        results = pool.map(lambda n: client.call(TXN, **if_value(n, b"new")), range(MANY))
+        assert all(result.succeeded for result in results)
+    agree(running)
+    assert not any("starting again" in member.log_text() for member in running)
+
+
+def test_a_leader_repairs_many_records_without_losing_the_leadership(three: list[Member]) -> None:
+    leader = leader_first(three)[0]
+    puts = [pb.PutRequest(key=b"many-%04d" % n, value=b"one-of-many") for n in range(1000)]
+    with Client(leader.endpoint) as client:
+        replies = client.at_once(PUT.path, [put.SerializeToString() for put in puts])
+        assert all(reply.ok for reply in replies)
+        write_index(leader)
+        term = client.call(STATUS).raftTerm
+        assert flip(leader, b"one-of-many") >= len(puts)
+        found = client.call(RANGE, key=b"many-", range_end=b"many.").kvs
+        assert [kv.value for kv in found] == [put.value for put in puts]
+        assert client.call(STATUS).raftTerm == term
+    assert "starting again" not in leader.log_text()
+
+
+# The sources of a database
+
+
+def test_the_log_of_a_restored_member_does_not_replace_its_database(
+    members: MemberFactory, kvorum: Path, tmp_path: Path
+) -> None:
+    [source], member = filled_cluster([members(kvorum)]), members(kvorum)
+    backup = str(tmp_path / "backup.db")
+    save = ["kvorumctl", f"--endpoints={source.endpoint}", "snapshot", "save", backup]
+    restore = ["kvorumutl", "snapshot", "restore", backup, f"--data-dir={member.data_dir}"]
+    assert run_tool(save, {}).code == run_tool(restore, {}).code == 0
+    member.start().stop()
+    member.database().unlink()
+    member.spawn()
+    run_advice(refusal(member).replace("BACKUP", backup))
+    agree([member.start()])
+
+
+def test_the_database_of_etcd_is_not_converted_twice(
+    members: MemberFactory, kvorum: Path, reference: Binaries
+) -> None:
+    [member] = filled_cluster([members(reference.etcd)])
+    member.stop()
+    member.binary = kvorum
+    member.flags.append("--snapshot-count=10")
+    with Client(member.start().endpoint) as client:
+        for number in range(MANY, 2 * MANY):
+            client.call(PUT, key=key(number))
+    member.stop()
+    member.database().unlink()
+    agree([member.start()], 2 * MANY)
+
+
+def test_a_rebuild_that_lacks_the_data_of_etcd_is_undone(
+    members: MemberFactory, kvorum: Path, reference: Binaries, tmp_path: Path
+) -> None:
+    """Nothing in etcd's directory says that it was restored."""
+    [source], member = filled_cluster([members(kvorum)]), members(reference.etcd)
+    backup = str(tmp_path / "backup.db")
+    save = ["kvorumctl", f"--endpoints={source.endpoint}", "snapshot", "save", backup]
+    restore = ["kvorumutl", "snapshot", "restore", backup, f"--data-dir={member.data_dir}"]
+    assert run_tool(save, {}).code == run_tool([*restore, "--to-etcd"], {}).code == 0
+    member.start().stop()
+    member.binary = kvorum
+    write_index(member.start())
+    assert flip(member, value(7))
+    with pytest.raises(RpcFailed):
+        call(member, RANGE, key=key(7))
+    run_advice(refusal(member))
+    assert "could not rebuild" in member.log_text()
+    agree([member.start()], MANY - 1)
+
+
+def test_a_damaged_copy_is_not_installed(three: list[Member]) -> None:
+    victim = three[2]
+    agree(three)
+    victim.stop()
+    victim.database().unlink()
+    manifest = Manifest(victim.data_dir / "member")
+    first = (manifest.facts.peer_urls or [])[0]
+    [source] = [member for member in three if member.peer_url == first]
+    manifest.update(log_is_complete=False)
+    write_index(source)
+    assert flip(source, value(30))
+    victim.start()
+    assert "its database is damaged, too" in victim.log_text()
+    agree(three)
+
+
+def test_an_outdated_database_is_replaced(members: MemberFactory, kvorum: Path) -> None:
+    three = [members(kvorum, name=f"m{number}") for number in range(3)]
+    start_cluster(three, "--snapshot-count=20")
+    victim = three[2]
+    victim.stop()
+    older = victim.database().read_bytes()
+    with Client(victim.start().endpoint) as client:
+        fill(client)
+    victim.stop()
+    victim.database().write_bytes(older)
+    victim.start()
+    agree(three)
+
+
+def test_the_first_start_repairs_a_page_of_zeros(members: MemberFactory, kvorum: Path) -> None:
+    [member] = filled_cluster([members(kvorum)])
+    member.stop()
+    for at in pages_with(member, value(30)):
+        overwrite(member, at, bytes(PAGE))
+    agree([member.start()])
+
+
+# Tables
+
+
+def test_a_missing_table_does_not_disable_authentication(three: list[Member]) -> None:
+    victim = three[2]
+    call(victim, USER_ADD, name="root", password="password")
+    call(victim, USER_GRANT, user="root", role="root")
+    call(victim, rpc_of("Auth", "AuthEnable"))
+    victim.stop()
+    assert flip(victim, b"\x04\x00auth")  # the length of the name, and the name
+    with pytest.raises(RpcFailed, match="user name is empty"):
+        call(victim.start(), RANGE, key=key(0))
+
+
+def test_an_older_page_does_not_bring_a_user_back(three: list[Member]) -> None:
+    victim = three[2]
+    for name in ("stays-here", "has-left"):
+        call(victim, USER_ADD, name=name, password="password")
+    write_index(victim)
+    *_, older = (page for page in pages_with(victim, b"has-left").values() if b"stays-here" in page)
+    call(victim, USER_DELETE, name="has-left")
+    victim.stop()
+    for at in pages_with(victim, b"stays-here"):
+        overwrite(victim, at + 8, older[8:])  # a page starts with its number
+    assert call(victim.start(), USER_LIST).users == ["stays-here"]
+
+
+# Directories
+
+
+def test_a_leader_that_was_rolled_back_does_not_vote_against_its_entries(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    three = [members(kvorum, name=f"m{number}") for number in range(3)]
+    for member in three:
+        member.initial = ",".join(f"{one.name}={one.peer_url}" for one in three)
+    start_all(three[:2])
+    leader, behind = leader_first(three[:2])
+    # The member that will have the writes must not win an election by chance.
+    witness = three[2]
+    witness.flags.append("--election-timeout=5000")
+    with Client(witness.start().endpoint) as client:
+        fill(client)
+    with frozen(leader):
+        copy_folder(leader.data_dir, leader.folder / "older")
+    behind.stop()
+    for number in range(MANY, MANY + 30):
+        call(leader, PUT, key=key(number))
+    leader.kill()
+    copy_folder(leader.folder / "older", leader.data_dir)
+    leader.spawn()
+    behind.start()
+    agree(three, MANY + 30)
+
+
+def test_a_copy_of_a_directory_does_not_start(three: list[Member]) -> None:
+    _, owner, other = three
+    other.stop()
+    with frozen(owner):
+        copy_folder(owner.data_dir, other.data_dir)
+    other.spawn()
+    assert f"belongs to {owner.name}" in refusal(other)
+    shutil.rmtree(other.data_dir)
+    other.flags.append("--initial-cluster-state=existing")
+    other.start()
+    agree(three)
+
+
+def test_a_single_member_with_a_short_log_says_how_to_start(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    [member] = filled_cluster([members(kvorum)])
+    member.stop()
+    [log] = member.wal_files()
+    os.truncate(log, log.read_bytes().rindex(value(MANY - 1)))
+    member.spawn()
+    run_advice(refusal(member))
+    agree([member.start()])
+
+
+# Membership
+
+
+def test_a_voter_and_a_learner_keep_their_roles(
+    three: list[Member], members: MemberFactory, kvorum: Path
+) -> None:
+    """The learner also takes the only place for learners, which the voter therefore cannot use."""
+    learner = join(members(kvorum, name="learner"), three, is_learner=True)
+    before = roles(three[0])
+    for victim in (learner, three[2]):
+        ids = {one.ID for one in call(three[0], MEMBER_LIST).members}
+        victim.stop()
+        damage_log(victim)
+        victim.spawn()
+
+        def has_rejoined(ids: set[int] = ids) -> bool:
+            listed = call(three[0], MEMBER_LIST).members
+            return any(one.name and one.ID not in ids for one in listed)
+
+        wait_for(has_rejoined, f"the return of {victim.name}", every=0.1)
+        assert roles(three[0]) == before
+    agree(three)
+
+
+def test_the_first_member_finds_those_that_joined_later(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    cluster = filled_cluster([members(kvorum, name="first")], "--strict-reconfig-check=false")
+    for name in ("second", "third"):
+        cluster.append(join(members(kvorum, name=name), cluster))
+    agree(cluster)
+    cluster[0].stop()
+    damage_log(cluster[0])
+    cluster[0].start()
+    agree(cluster)
+
+
+def test_a_first_member_without_its_directory_does_not_stay_a_second_cluster(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    cluster = filled_cluster([members(kvorum, name="first")], "--strict-reconfig-check=false")
+    for name in ("second", "third"):
+        cluster.append(join(members(kvorum, name=name), cluster))
+    agree(cluster)
+    first = cluster[0]
+    first.kill()
+    shutil.rmtree(first.data_dir)
+    first.spawn()
+    run_advice(refusal(first))
+    first.start()
+    agree(cluster)
