@@ -240,6 +240,10 @@ CYCLES ?= 50
 crash: setup
 	$(BIN)/python -m pytest tests/crash --crash-cycles $(CYCLES) --crash-long
 
+# Damage real members in every pairwise combination of circumstances. To repeat a run, use ARGS="--seed n RUN".
+damage-matrix: setup etcd37
+	PYTHONPATH=tests $(BIN)/python -m corruption.matrix $(ARGS)
+
 # Test three members in network namespaces with kills, pauses, partitions and packet loss. This requires root.
 MINUTES ?= 10
 chaos: setup
@@ -297,7 +301,7 @@ lock: setup
 	$(BIN)/python -m pip freeze --all --exclude pip --exclude-editable > requirements.lock
 
 .PHONY: setup run test test-second test-portable test-compiled etcd37 check fix interop crash chaos soak sim fuzz bench \
-	docs recording pb settings blocking lock release upgrade torch \
+	damage-matrix docs recording pb settings blocking lock release upgrade torch \
 	test-installed $(addprefix test-installed-,$(PARTS) rest plain) \
 	$(addprefix interop-,$(OTHER_PARTS)) $(addprefix test-,$(PARTS) rest) \
 	$(addprefix test-compiled-,$(HOT) rest)
