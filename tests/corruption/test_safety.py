@@ -76,6 +76,15 @@ def join(new: Member, cluster: list[Member], *, is_learner: bool = False) -> Mem
     return new
 
 
+def grown_cluster(members: MemberFactory, kvorum: Path) -> list[Member]:
+    """Return three members, of which the first started alone."""
+    cluster = filled_cluster([members(kvorum, name="first")], "--strict-reconfig-check=false")
+    for name in ("second", "third"):
+        cluster.append(join(members(kvorum, name=name), cluster))
+    agree(cluster)
+    return cluster
+
+
 def roles(member: Member) -> dict[str, bool]:
     """Return whether each member that has started is a learner."""
     return {one.name: one.isLearner for one in call(member, MEMBER_LIST).members if one.name}
@@ -344,10 +353,7 @@ def test_a_voter_and_a_learner_keep_their_roles(
 def test_the_first_member_finds_those_that_joined_later(
     members: MemberFactory, kvorum: Path
 ) -> None:
-    cluster = filled_cluster([members(kvorum, name="first")], "--strict-reconfig-check=false")
-    for name in ("second", "third"):
-        cluster.append(join(members(kvorum, name=name), cluster))
-    agree(cluster)
+    cluster = grown_cluster(members, kvorum)
     cluster[0].stop()
     damage_log(cluster[0])
     cluster[0].start()
@@ -357,10 +363,7 @@ def test_the_first_member_finds_those_that_joined_later(
 def test_a_first_member_without_its_directory_does_not_stay_a_second_cluster(
     members: MemberFactory, kvorum: Path
 ) -> None:
-    cluster = filled_cluster([members(kvorum, name="first")], "--strict-reconfig-check=false")
-    for name in ("second", "third"):
-        cluster.append(join(members(kvorum, name=name), cluster))
-    agree(cluster)
+    cluster = grown_cluster(members, kvorum)
     first = cluster[0]
     first.kill()
     shutil.rmtree(first.data_dir)
