@@ -6,11 +6,13 @@ its log, and if that leaves no trace in its own files, a member that remembers t
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.common.types import MemberID
 from kvorum.member.backend import FILE_NAME, INDEX_NAME
 from kvorum.member.membership import ClusterMember, changes
+from kvorum.member.server.repair.peer_requests import TIMEOUT_SECONDS
 from sim.disk import Directory, File
 from sim.mdb import Tree
 
@@ -21,8 +23,9 @@ if TYPE_CHECKING:
 
 LAG_SECONDS: Final = 0.7
 """How far an older file is behind, and for how long another member is cut off."""
-MAX_WAIT_SECONDS: Final = 4.0
-"""How long a member may wait for a record that a reachable member has."""
+MAX_WAIT_SECONDS: Final = 2 * TIMEOUT_SECONDS
+"""How long a member may wait for a record that a reachable member has. One request may time out
+first, if it was sent while that member was unreachable."""
 POLL_SECONDS: Final = 0.1
 _SMALL_TABLES: Final = (b"meta", b"lease", b"members", b"cluster", b"auth", b"checksums")
 
@@ -101,7 +104,8 @@ class Damage:
             return
         cluster.trace(f"the disk of {victim} is damaged: {kind}")
         self._disturb_others()
-        if kind == "record" and self._random.random() < 0.8:
+        may_restart = self._scenario.interruption != "none" and self._random.random() < 0.2
+        if kind == "record" and not may_restart:
             self._flip_records(victim)
             return
         down_for = self._random.uniform(0.1, 0.6)
@@ -129,10 +133,12 @@ class Damage:
             if others == "frozen" and other.process is not None:
                 other.process.pause(self._random.uniform(0.3, 1.5))
         if "damaged" in others:
-            self._flip_records(self._others[0])
-            self._world.soon(lambda: self._scrub_apart(self.victim, self._others[0]))
+            # With one member down, no intact member is left, so these depend on each other.
+            for other in self._others if "down" in others else self._others[:1]:
+                self._flip_records(other)
+                self._world.soon(partial(self._read_apart, self.victim, other))
 
-    def _scrub_apart(self, one: Member, other: Member) -> None:
+    def _read_apart(self, one: Member, other: Member) -> None:
         """Let two members find their damage while they cannot reach each other. Otherwise, the
         first repair is over before the second begins."""
         if one.server is None or other.server is None or one.id is None or other.id is None:
@@ -145,7 +151,9 @@ class Damage:
         for member in (one, other):
             assert member.process is not None
             assert member.server is not None
-            member.process.loop.call_soon(member.server.repair.scrubber.request)
+            backend, records = member.server.state.backend, _trees(member.disk.root, FILE_NAME)
+            for rev in records[b"key"].order()[-2:]:  # one of them is damaged
+                member.process.loop.call_soon(backend.intact_revision, rev)
 
     # Kinds of damage
 

@@ -191,7 +191,7 @@ def _damage(random: Random) -> DamageScenario:
     elif kinds is SILENT_DAMAGE:
         others, interruption = "healthy", random.choice(["none", "victim"])
     elif others == "damaged, one down":
-        kinds = ("record",)  # neither of the two has a whole database that is intact
+        kinds = ("record",)  # no running member has a whole database that is intact
     return DamageScenario(
         random.choice(ORIGINS), role, random.sample(kinds, min(3, len(kinds))), others, interruption
     )
