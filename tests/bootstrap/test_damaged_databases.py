@@ -10,6 +10,7 @@ import pytest
 from support.embedded import config_of, member_on, story
 from support.member import Member, MemberFactory
 from support.rpc import COMPACT, PUT, RANGE, Client
+from support.wait import wait_for
 
 from kvorum.embed import Member as EmbeddedMember
 from kvorum.member.backend import FILE_NAME, Backend
@@ -96,7 +97,7 @@ def test_a_start_that_was_killed_is_no_damage(member: Member) -> None:
     member.kill()
     (member.data_dir / "member" / "reading-database").touch()
     member.start()
-    assert not (member.data_dir / "member" / "reading-database").exists()
+    wait_for(lambda: not (member.data_dir / "member" / "reading-database").exists(), "its removal")
 
 
 def test_after_a_crash_the_index_is_checked(member: Member) -> None:
@@ -117,3 +118,14 @@ def test_after_a_crash_the_index_is_checked(member: Member) -> None:
     assert "the index will be rebuilt" in told
     with Client(member.endpoint).wait_connected() as client:
         assert client.call(RANGE, key=b"secret7").count == 1
+
+
+@pytest.mark.asyncio
+async def test_a_crash_of_an_embedded_member_would_leave_the_marker(tmp_path: Path) -> None:
+    """So would that of a member that is catching up, before `kvorum` enables crash reports."""
+    config = config_of(tmp_path)
+    marker = Path(config.member_dir) / "reading-database"
+    for _ in ("first start", "restart"):
+        async with EmbeddedMember(config):
+            assert marker.exists()
+        assert not marker.exists()

@@ -33,8 +33,12 @@ from support.member import Member, MemberFactory, start_all, start_cluster
 from support.rpc import MEMBER_LIST, PUT, RANGE, STATUS, TXN, Client, RpcFailed, rpc_of
 from support.wait import wait_for
 
+from kvorum.common.config import ServerConfig
 from kvorum.common.pb import etcdserverpb as pb
+from kvorum.common.types import MemberID
+from kvorum.member.membership import ClusterMember
 from kvorum.member.server.repair.manifest import Manifest
+from kvorum.member.server.repair.rejoin import ClusterView, prepare_to_join
 
 MEMBER_ADD = rpc_of("Cluster", "MemberAdd")
 USER_ADD, USER_DELETE, USER_LIST, USER_GRANT = (
@@ -326,6 +330,59 @@ def test_a_single_member_with_a_short_log_says_how_to_start(
     agree([member.start()])
 
 
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_separate_log_directory_is_not_renamed(
+    members: MemberFactory, kvorum: Path, tmp_path: Path, size: int
+) -> None:
+    """It is usually a mount point."""
+    cluster = [members(kvorum, name=f"m{number}") for number in range(size)]
+    victim, wal = cluster[0], tmp_path / "wal"
+    victim.flags.append(f"--wal-dir={wal}")
+    agree(filled_cluster(cluster))
+    victim.stop()
+    inode, [segment] = wal.stat().st_ino, wal.glob("*.wal")
+    flip_in_the_middle(LogFile(segment, random.Random()))
+    if size == 1:
+        victim.spawn()
+        run_advice(refusal(victim))
+    victim.start()
+    agree(cluster)
+    assert wal.stat().st_ino == inode
+    assert len(list(wal.glob("damaged-*/*.wal"))) == 1
+
+
+@pytest.mark.parametrize("has_copy", [True, False])
+def test_members_that_all_have_damaged_records_say_how_to_start(
+    three: list[Member], has_copy: bool
+) -> None:
+    agree(three)
+    for number, member in enumerate(three):
+        member.stop()
+        Manifest(member.data_dir / "member").update(log_is_complete=False)
+        assert flip(member, value(number))
+    first = three[0]
+    first.spawn()
+    explanation = refusal(first)
+    if has_copy:
+        run_advice(explanation.replace("COPY", str(three[1].database())))
+        start_all(three)
+        agree(three)
+    else:
+        run_advice(explanation.partition("permanently lost")[2])
+        agree([first.start()], MANY - 1)
+
+
+def test_salvage_rejects_the_records_of_another_cluster(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    member, other = single_member_with_lost_record(members(kvorum), 0), members(kvorum).start()
+    call(other, PUT, key=key(0), value=b"the same revision")
+    member.stop()
+    other.stop()
+    flags = [f"--data-dir={member.data_dir}", f"--from={other.database()}"]
+    assert "no intact copy" in run_tool(["kvorumutl", "salvage", *flags], {}).errors
+
+
 # Membership
 
 
@@ -371,3 +428,44 @@ def test_a_first_member_without_its_directory_does_not_stay_a_second_cluster(
     run_advice(refusal(first))
     first.start()
     agree(cluster)
+
+
+def test_a_member_whose_url_was_updated_is_not_added_twice(three: list[Member]) -> None:
+    victim = three[2]
+    id = call(victim, STATUS).header.member_id
+    url = victim.peer_url.replace("127.0.0.1", "localhost")
+    call(victim, rpc_of("Cluster", "MemberUpdate"), ID=id, peerURLs=[url])
+    victim.stop()
+    damage_log(victim)
+    victim.spawn()
+    flag = f"--initial-advertise-peer-urls={url}"
+    assert flag in refusal(victim)
+    victim.flags += [flag, f"--initial-cluster={victim.name}={url}"]
+    victim.start()
+    assert len(call(victim, MEMBER_LIST).members) == 3
+    agree(three)
+
+
+def test_a_first_member_without_a_manifest_does_not_claim_to_be_alone(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    cluster = grown_cluster(members, kvorum)
+    first = cluster[0]
+    first.stop()
+    Manifest(first.data_dir / "member").path.unlink()
+    damage_log(first)
+    first.spawn()
+    assert "list them in --initial-cluster" in refusal(first)
+    first.flags.append(f"--initial-cluster={cluster[-1].initial}")
+    first.start()
+    agree(cluster)
+
+
+def test_an_interrupted_rejoin_keeps_the_original_files(tmp_path: Path) -> None:
+    config = ServerConfig(data_dir=str(tmp_path))
+    own, other = (ClusterMember(MemberID(n), (f"http://127.0.0.1:{n}",)) for n in (1, 2))
+    for content in ("original", "second attempt", "third attempt"):
+        (tmp_path / "member").mkdir()
+        (tmp_path / "member" / "file").write_text(content)
+        prepare_to_join(config, ClusterView(other.peer_urls[0], 7, [own, other], own))
+    assert (tmp_path / "member.damaged" / "file").read_text() == "original"

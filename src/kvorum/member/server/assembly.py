@@ -147,6 +147,7 @@ def files_of(booted: Booted, writer: LogWriter) -> ExitStack:
     # The database is closed last, because its lock keeps other processes out of the whole
     # directory.
     files.callback(booted.backend.close)
+    files.callback(remove_marker, booted.backend.path)
     files.callback(booted.wal.close)
     files.callback(writer.close)
     return files
@@ -173,8 +174,7 @@ def make_state(given: Surroundings, wake_watches: Callable[[], None]) -> MemberS
         metrics=given.telemetry.lease,
     )
     store, alarms = Store(backend, lessor), AlarmStore(backend)
-    with ExitStack() as reading, as_damage(backend):
-        reading.callback(remove_marker, backend.path)
+    with as_damage(backend):
         digest = TableDigest(backend)
         # Leases before keys: the store attaches each key to its lease as it reads it.
         lessor.restore(value for _, value in backend.range("lease", b"", None))

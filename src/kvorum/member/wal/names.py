@@ -14,6 +14,8 @@ from typing import Final, NamedTuple
 from kvorum.common.log import get_logger
 from kvorum.member.wal.errors import BrokenSequence, LogNotFound
 
+FORMER_LOG_PREFIX: Final = "damaged-"
+"""The prefix of subdirectories in which a repair has set a log aside."""
 _NAME: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
 
 lg = get_logger()
@@ -63,7 +65,7 @@ def list_segments(directory: Path) -> list[SegmentName]:
         name = parse(entry)
         if name is not None:
             found.append(name)
-        elif not entry.endswith(".tmp"):
+        elif not (entry.endswith(".tmp") or entry.startswith(FORMER_LOG_PREFIX)):
             # Files that are prepared for the next segment end in .tmp (see preallocator.py).
             lg.warn("ignored file in WAL directory", path=entry)
     if not found:

@@ -152,9 +152,10 @@ TOOL: Final = Command(
         ),
         Command(
             "salvage",
-            "Drop the damaged records of a single member that has no backup, and keep the rest",
+            "Drop the damaged records of a member that cannot start, and keep the rest",
             ".utl.salvage:run",
             Flag("data-dir", STRING, "data directory of the stopped member"),
+            Flag("from", STRING, "copy the records from another member's kvorum.mdb instead"),
         ),
         Command(
             "verify FILE|DIRECTORY",

@@ -38,6 +38,7 @@ from kvorum.member.server.apply.meta import write_applied
 from kvorum.member.server.errors import StartError
 from kvorum.member.snap.snapshotter import SnapshotFiles
 from kvorum.member.wal.log import WAL
+from kvorum.member.wal.names import exists
 from kvorum.member.wal.snapshot import SnapshotRecord
 
 UNFINISHED: Final = "restoring"
@@ -82,7 +83,8 @@ def read_target(call: Invocation) -> Target:
     if data_dir.exists() and not _is_free(data_dir):
         raise Failure(f'data-dir "{data_dir}" not empty or could not be read')
     wal = Path(call["wal-dir"]) if call["wal-dir"] else None
-    if wal is not None and wal.exists():
+    # Unlike etcdutl, accept a directory without a log, which may be a mount point.
+    if wal is not None and wal.exists() and (exists(wal) or not wal.is_dir()):
         raise Failure(f'wal-dir "{wal}" exists')
     return Target(data_dir, wal, cluster, call["to-etcd"], call["bump-revision"])
 

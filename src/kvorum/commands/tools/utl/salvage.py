@@ -1,4 +1,4 @@
-"""``salvage``, which lets a single member start again by dropping its damaged records."""
+"""``salvage``, which lets a member start again by replacing or dropping its damaged records."""
 
 from __future__ import annotations
 
@@ -7,17 +7,20 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
+import lmdb
+
 from kvorum.commands.tools.errors import Failure, UsageError
 from kvorum.commands.tools.options import Invocation
 from kvorum.commands.tools.utl.files import check_exists, reported, snap_folder
 from kvorum.common.types import MemberID
 from kvorum.member.backend import FILE_NAME, Backend, Bucket, CorruptError
 from kvorum.member.backend.check import CorruptRecords, check_file
+from kvorum.member.backend.sums import SIZE, is_sound
 from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.integrity import damaged_records
 from kvorum.member.mvcc.reading import StoreReader
 from kvorum.member.mvcc.revision import SCHEDULED, main_of, rev_key
-from kvorum.member.server.repair.manifest import Manifest
+from kvorum.member.server.repair.manifest import Fault, Manifest
 
 KEPT_SUFFIX = ".before-salvage"
 
@@ -31,14 +34,8 @@ def run(call: Invocation) -> int:
         if not _has_damaged_records(path):
             sys.stdout.write(f"{path} has no damaged records. Nothing was changed.\n")
             return 0
-        with closing(Backend(path)) as backend:
-            lost = _drop_damaged_records(backend)
-    revisions = ", ".join(map(str, sorted(set(map(main_of, lost)))))
-    sys.stdout.write(
-        f"Dropped the damaged writes of these revisions: {revisions}.\n"
-        "Their keys are now missing, or have an earlier value. All history is compacted.\n"
-        f"The damaged database is kept as {path}{KEPT_SUFFIX}. You can start the member again.\n"
-    )
+        result = _copy_records(path, Path(call["from"])) if call["from"] else _drop_records(path)
+    sys.stdout.write(f"{result}\n")
     return 0
 
 
@@ -52,24 +49,76 @@ def _has_damaged_records(path: Path) -> bool:
     return False
 
 
-def _drop_damaged_records(backend: Backend) -> list[bytes]:
-    """Delete the damaged records, and return their revisions."""
-    cluster = RaftCluster(0, MemberID(0), backend)
-    cluster.restore()
-    if len(cluster.voters()) > 1:
+def _copy_records(path: Path, source: Path) -> str:
+    """Replace the damaged records that are intact in ``source``, and return a summary."""
+    check_exists(source)
+    with closing(Backend(path)) as backend:
+        damaged = _damaged_revisions(backend)
+    own, theirs = _stored_records(path, damaged), _stored_records(source, damaged)
+    # Either the record or its checksum must match, or the source may be from another cluster.
+    copies = {
+        rev: copy[:-SIZE]
+        for rev, copy in theirs.items()
+        if is_sound(rev, copy)
+        and (copy[-SIZE:] == own[rev][-SIZE:] or copy[:-SIZE] == own[rev][:-SIZE])
+    }
+    with closing(Backend(path)) as backend:
+        for rev, record in copies.items():
+            backend.put(Bucket.KEY, rev, record)
+        backend.commit_now()
+    if missing := [rev for rev in damaged if rev not in copies]:
         raise Failure(
-            "this member is one of several voters, and would differ from the others. Start them,"
-            " or restore a backup"
+            f"{source} has no intact copy of these revisions: {_listed(missing)}. Try the database"
+            " of another member"
         )
-    shutil.copy(backend.path, f"{backend.path}{KEPT_SUFFIX}")
-    store = StoreReader(backend)
-    store.read_marks()
-    lost = [rev for revisions in damaged_records(backend) for rev in revisions]
-    # The log would rebuild the database as it was, not as clients see it from now on.
-    Manifest(backend.path.parent.parent).update(log_is_complete=False)
-    backend.derived.remove()
-    backend.delete_revisions(lost)
-    # Without this, a watch would skip the lost revisions without an error.
-    backend.put(Bucket.META, SCHEDULED, rev_key(store.rev))
-    backend.commit_now()
-    return lost
+    return f"Repaired the writes of these revisions: {_listed(damaged)}. Nothing is lost."
+
+
+def _stored_records(path: Path, revisions: list[bytes]) -> dict[bytes, bytes]:
+    """Return records with their checksums, whether or not they are intact."""
+    try:
+        with (
+            lmdb.open(str(path), subdir=False, readonly=True, lock=False, max_dbs=1) as env,
+            env.begin() as txn,
+        ):
+            table = env.open_db(Bucket.KEY.encode(), txn, create=False)
+            return {rev: stored for rev in revisions if (stored := txn.get(rev, None, table))}
+    except lmdb.Error as error:
+        raise Failure(f"cannot read {path} as a member's database: {error}") from error
+
+
+def _drop_records(path: Path) -> str:
+    """Delete the damaged records, and return a summary."""
+    with closing(Backend(path)) as backend:
+        cluster, store = RaftCluster(0, MemberID(0), backend), StoreReader(backend)
+        cluster.restore()
+        store.read_marks()
+        shutil.copy(path, f"{path}{KEPT_SUFFIX}")
+        lost, manifest = _damaged_revisions(backend), Manifest(path.parent.parent)
+        # The log would rebuild the database as it was, not as clients see it from now on.
+        manifest.update(log_is_complete=False)
+        if has_peers := len(cluster.members) > 1:
+            manifest.update(fault=Fault.DIVERGED)
+        backend.derived.remove()
+        backend.delete_revisions(lost)
+        # Without this, a watch would skip the lost revisions without an error.
+        backend.put(Bucket.META, SCHEDULED, rev_key(store.rev))
+        backend.commit_now()
+    return (
+        f"Dropped the damaged writes of these revisions: {_listed(lost)}.\n"
+        "Their keys are now missing, or have an earlier value. All history is compacted.\n"
+        f"The damaged database is kept as {path}{KEPT_SUFFIX}.\n"
+    ) + (
+        "It now differs from the other members, so only a new cluster can be restored from it."
+        if has_peers
+        else f"You can start the member again. Check the writes after revision {store.rev}: they"
+        " are applied again, and a transaction that compares a lost key may take its other branch."
+    )
+
+
+def _damaged_revisions(backend: Backend) -> list[bytes]:
+    return [rev for revisions in damaged_records(backend) for rev in revisions]
+
+
+def _listed(revisions: list[bytes]) -> str:
+    return ", ".join(map(str, sorted(set(map(main_of, revisions)))))

@@ -12,6 +12,7 @@ from kvorum.member.backend import FILE_NAME
 from kvorum.member.membership import ClusterMember
 from kvorum.member.server.repair.rejoin import ClusterView
 from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX, REJOIN_REQUEST
+from kvorum.member.wal.names import FORMER_LOG_PREFIX, exists
 
 
 class Remains(Enum):
@@ -33,6 +34,15 @@ def replace_member(config: ServerConfig, view: ClusterView) -> str:
     return (
         "No data is lost, because the other members have it. While a majority of the voters is"
         f" running, run `{command}`, then start this member again"
+    )
+
+
+def correct_peer_urls(listed: ClusterMember) -> str:
+    """Return the advice for a member whose flags are from before a ``member update``."""
+    flag = quote(f"--initial-advertise-peer-urls={','.join(listed.peer_urls)}")
+    return (
+        "No data is lost, but the cluster has other peer URLs for this member than its settings."
+        f" Start it with {flag}, and update its entry in --initial-cluster"
     )
 
 
@@ -67,8 +77,21 @@ def _member_command(voters: list[ClusterMember], *arguments: str) -> str:
     return join(["kvorumctl", f"--endpoints={urls}", "member", *arguments])
 
 
-def accept_loss(config: ServerConfig, remains: Remains) -> str:
-    """Return the advice for a member that has the only copy of the data."""
+def copy_records(config: ServerConfig) -> str:
+    """Return the advice for members that wait for each other, because each has damaged records."""
+    return (
+        f"If they cannot start either, copy member/snap/{FILE_NAME} from one of them to this"
+        f" machine, and run `{_salvage(config, '--from=COPY')}`, which loses nothing."
+    )
+
+
+def _salvage(config: ServerConfig, *flags: str) -> str:
+    return join(["kvorumutl", "salvage", f"--data-dir={config.data_dir}", *flags])
+
+
+def accept_loss(config: ServerConfig, remains: Remains, *, has_peers: bool = False) -> str:
+    """Return the advice for a member that has the only copy of the data. If it ``has_peers``, it
+    must become a new cluster."""
     if remains is Remains.DATABASE:
         return (
             "Writes that were only in the log are lost; usually these are at most those of its last"
@@ -80,14 +103,22 @@ def accept_loss(config: ServerConfig, remains: Remains) -> str:
     )
     if remains is Remains.NOTHING:
         return f"To continue, {restore}"
-    salvage = join(["kvorumutl", "salvage", f"--data-dir={config.data_dir}"])
-    return f"To drop the damaged records and keep the rest, run `{salvage}`. Otherwise, {restore}"
+    if has_peers:
+        return (
+            "To drop the damaged records and the writes that were only in the log, run"
+            f" `{_salvage(config)} && {_restore(config, None)}`. Otherwise, {restore}"
+        )
+    return (
+        f"To drop the damaged records and keep the rest, run `{_salvage(config)}`. Otherwise,"
+        f" {restore}"
+    )
 
 
 def _restore(config: ServerConfig, backup: str | None) -> str:
     """Return the command that makes a new cluster of one from a backup, or from the member's own
     database."""
-    suffix = f"{QUARANTINE_SUFFIX}-{int(time.time())}"
+    now = int(time.time())
+    suffix = f"{QUARANTINE_SUFFIX}-{now}"
     urls = [str(url) for url in config.initial_advertise_peer_urls]
     source = [backup or f"{config.member_dir}{suffix}/snap/{FILE_NAME}"]
     restore = [
@@ -99,7 +130,10 @@ def _restore(config: ServerConfig, backup: str | None) -> str:
         f"--initial-cluster={','.join(f'{config.name}={url}' for url in urls)}",
         f"--initial-advertise-peer-urls={','.join(urls)}",
     ]
-    existing = [
-        name for name in (config.wal_dir, config.member_dir) if name and Path(name).exists()
-    ]
-    return " && ".join(map(join, [*(["mv", name, name + suffix] for name in existing), restore]))
+    steps = []
+    if config.wal_dir and exists(Path(config.wal_dir)):
+        former = quote(f"{config.wal_dir}/{FORMER_LOG_PREFIX}{now}")
+        steps += [f"mkdir {former}", f"mv {quote(config.wal_dir)}/*.wal {former}"]
+    if Path(config.member_dir).exists():
+        steps.append(join(["mv", config.member_dir, config.member_dir + suffix]))
+    return " && ".join([*steps, join(restore)])

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from google_crc32c import value as crc32c
@@ -19,6 +20,7 @@ MAX_KEPT: Final = 256
 """How many recent checkpoints are kept, and how many aligned ones."""
 MAX_SENT: Final = 6
 """How many of each are sent to another member."""
+_record_of: Final = itemgetter(2)
 
 
 class Checkpoint(NamedTuple):
@@ -69,10 +71,7 @@ class Checkpoints:
         self._begin_epoch()
 
     def applied(self, batch: Applied) -> None:
-        records = self._records
-        for change in batch.changes:
-            records += crc32c(change[2])
-        self._records = records
+        self._records += sum(map(crc32c, map(_record_of, batch.changes)))
         self._add(batch.index, batch.revision)
 
     def restore(self) -> None:

@@ -37,7 +37,8 @@ from kvorum.member.server.consensus.reads import LinearizableReads
 from kvorum.member.server.repair.peer_requests import NOT_KVORUM, TIMEOUT_SECONDS, PeerClient
 from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX, REJOIN_REQUEST
 from kvorum.member.wal.encoder import SEGMENT_SIZE
-from kvorum.member.wal.names import exists
+from kvorum.member.wal.files import PRIVATE_DIRECTORY
+from kvorum.member.wal.names import FORMER_LOG_PREFIX, exists
 
 PATH: Final = "/kvorum/rejoin"
 REQUEST_TIMEOUT_SECONDS: Final = 15.0
@@ -158,18 +159,16 @@ async def request_replacement(http: HttpClient, view: ClusterView) -> bool:
 def check_disk(config: ServerConfig) -> None:
     """Raise CannotReplace unless the old files can be set aside, and new ones fit next to them."""
     database = Path(config.snap_dir) / FILE_NAME
-    # The log allocates two segments in advance.
-    needed = 2 * SEGMENT_SIZE + (database.stat().st_size if database.exists() else 0)
-    disk = os.statvfs(config.data_dir)
-    if disk.f_bavail * disk.f_frsize < needed:
-        raise CannotReplace(f"{config.data_dir} needs {needed >> 20} MiB of free space")
-    for directory in _directories(config):
-        if not os.access(directory.parent, os.W_OK) or os.path.ismount(directory):
-            raise CannotReplace(f"{directory} cannot be renamed")
-
-
-def _directories(config: ServerConfig) -> list[Path]:
-    return [Path(name) for name in (config.wal_dir, config.member_dir) if name]
+    log_size = 2 * SEGMENT_SIZE  # the log allocates two segments in advance
+    sizes = {config.data_dir: log_size + (database.stat().st_size if database.exists() else 0)}
+    if os.path.isdir(config.wal_dir):
+        sizes[config.wal_dir] = log_size
+    for directory, needed in sizes.items():
+        disk = os.statvfs(directory)
+        if disk.f_bavail * disk.f_frsize < needed:
+            raise CannotReplace(f"{directory} needs {needed >> 20} MiB of free space")
+    if not os.access(config.data_dir, os.W_OK) or os.path.ismount(config.member_dir):
+        raise CannotReplace(f"{config.member_dir} cannot be renamed")
 
 
 def prepare_to_join(config: ServerConfig, view: ClusterView) -> ServerConfig:
@@ -184,16 +183,19 @@ def prepare_to_join(config: ServerConfig, view: ClusterView) -> ServerConfig:
     others = [url for member in view.members if member != view.own for url in member.peer_urls]
     temporary.write_bytes(" ".join(others).encode())
     durable_rename(temporary, request)
-    for directory in _directories(config):
-        quarantine = directory.with_name(directory.name + QUARANTINE_SUFFIX)
-        # The files of an interrupted attempt must not replace the original ones.
-        if is_repeated and quarantine.exists():
-            quarantine = quarantine.with_name(f"{quarantine.name}-again")
-        if directory.exists():
-            shutil.rmtree(quarantine, ignore_errors=True)
-            directory.replace(quarantine)
-            fsync_directory(directory.parent)
-            lg.warn("set aside files of the former member", path=str(quarantine))
+    assert view.own is not None
+    if config.wal_dir:
+        _set_segments_aside(Path(config.wal_dir), f"{view.own.id:x}")
+    directory = Path(config.member_dir)
+    quarantine = directory.with_name(directory.name + QUARANTINE_SUFFIX)
+    # The files of an interrupted attempt must not replace the original ones.
+    if is_repeated and quarantine.exists():
+        quarantine = quarantine.with_name(f"{quarantine.name}-again")
+    if directory.exists():
+        shutil.rmtree(quarantine, ignore_errors=True)
+        directory.replace(quarantine)
+        fsync_directory(directory.parent)
+        lg.warn("set aside files of the former member", path=str(quarantine))
     names = [
         f"{config.name if member == view.own else f'{member.id:x}'}={url}"
         for member in view.members
@@ -205,3 +207,17 @@ def prepare_to_join(config: ServerConfig, view: ClusterView) -> ServerConfig:
         initial_cluster_state="existing",
         discovery_endpoints=(),
     )
+
+
+def _set_segments_aside(wal_dir: Path, suffix: str) -> None:
+    """Move the log into a subdirectory, because a ``--wal-dir`` is often a mount point, which
+    cannot be renamed."""
+    if not exists(wal_dir):
+        return
+    quarantine = wal_dir / f"{FORMER_LOG_PREFIX}{suffix}"
+    quarantine.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
+    for segment in wal_dir.glob("*.wal"):
+        segment.replace(quarantine / segment.name)
+    fsync_directory(quarantine)
+    fsync_directory(wal_dir)
+    lg.warn("set aside the log of the former member", path=str(quarantine))

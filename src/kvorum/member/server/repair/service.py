@@ -204,7 +204,6 @@ class RepairService:
 
     async def _run(self, published: asyncio.Event, on_ready: Callable[[], None]) -> None:
         await self._catch_up(published)
-        self.log_loss.lift_restriction()
         self._spawn(self._replacer.finish_replacements())
         if not self.config.self_check_interval:
             on_ready()

@@ -201,6 +201,10 @@ class _Repair:
         why = f"No other member could help ({obstacles}). " if obstacles else ""
         start_others = "If other members are down, start them, then start this member again."
         for view in self._views:
+            for listed in view.members:
+                if listed.id == self._former and listed != view.own:
+                    return why + advice.correct_peer_urls(listed)
+        for view in self._views:
             voters = [member for member in view.members if not member.is_learner]
             if len(self._running(voters)) > len(voters) // 2:
                 return why + advice.replace_member(self.config, view)
@@ -208,9 +212,17 @@ class _Repair:
             if running := self._running([one for one in view.members if not one.is_learner]):
                 force = advice.force_new_cluster(self.config, view, running[0])
                 return f"{why}{start_others} {force}"
-        loss = advice.accept_loss(self.config, self._assess_database())
+        remains = self._assess_database()
+        loss = advice.accept_loss(self.config, remains, has_peers=bool(obstacles))
+        if not obstacles and self.manifest.facts.peer_urls is None:
+            return (
+                "If the cluster has other members, list them in --initial-cluster, and start this"
+                f" member again. Only if it has none, continue as follows. {loss}"
+            )
         if not obstacles:
             return f"No other member has a copy. {loss}"
+        if remains is advice.Remains.MOST_RECORDS:
+            start_others += f" {advice.copy_records(self.config)}"
         return (
             f"{why}{start_others} Only if they are permanently lost, continue with this member"
             f" alone. {loss}"

@@ -3,9 +3,10 @@
 A small database is checked completely, with its index. That would take too long for a large one,
 so only what the start reads is checked, and the rest is left to reads and the `scrubber`.
 
-LMDB can still crash the process at a page that was not checked. So a start leaves a marker while it
-reads the database, and a running member leaves a crash report. Either makes the next start check
-everything.
+LMDB can still crash the process at a page that was not checked, and the next start must then check
+everything. So a marker exists from the start until the member closes its files. The ``kvorum``
+command replaces it with a crash report, which can tell a crash from a kill. An embedded member
+cannot, because the signal handlers belong to its program.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import faulthandler
 import fcntl
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -56,6 +57,7 @@ def check_files(database: Path, manifest: Manifest) -> None:
     if manifest.facts.fault == Fault.DIVERGED:
         raise DamagedDatabase(f"the database {database} differs from those of the other members")
     if not database.exists() or not database.stat().st_size:
+        _marker(database).touch()
         return
     # A file that another process is writing to would look damaged.
     lock = lock_file(database)
@@ -95,7 +97,7 @@ def _check_database(database: Path, *, is_suspect: bool) -> None:
     has_crashed = report.exists() and report.stat().st_size > 0
     if has_crashed:
         lg.warn("the previous run crashed", report=report.read_text("utf8", "replace"))
-    # A marker proves nothing, because the last start may have been killed, but is worth a check.
+    # A marker proves nothing, because the last run may have been killed, but is worth a check.
     is_thorough = is_suspect or has_crashed or _marker(database).exists()
     if is_thorough or is_small(database):
         try:
@@ -181,6 +183,7 @@ def report_crashes(database: Path) -> None:
     """Have Python write a traceback if a signal such as SIGBUS terminates the process."""
     # The file stays open as long as the process runs.
     faulthandler.enable(_crash_report(database).open("w"))
+    remove_marker(database)
 
 
 @contextmanager
@@ -203,8 +206,9 @@ def as_damage(backend: Backend, but: tuple[type[Exception], ...] = ()) -> Iterat
 
 
 def remove_marker(database: Path) -> None:
-    """Delete the marker, because the start has read the database, or has reported the damage."""
-    _marker(database).unlink(missing_ok=True)
+    """Delete the marker, because the database is being closed, or a crash would be reported."""
+    with suppress(OSError):  # on a failing disk, the marker only costs a check
+        _marker(database).unlink()
 
 
 def _marker(database: Path) -> Path:

@@ -33,7 +33,8 @@ def _lease(key: bytes, value: bytes) -> Meaning:
 
 def _member(key: bytes, value: bytes) -> Meaning:
     member = ClusterMember.from_json(value)
-    return (member.peer_urls, member.is_learner), (member.name, member.client_urls)
+    # etcd 3.5.1 to 3.5.19 do not store the result of `member update` in this table.
+    return member.is_learner, (member.name, member.peer_urls, member.client_urls)
 
 
 def _cluster(key: bytes, value: bytes) -> Meaning:

@@ -1,0 +1,114 @@
+"""What members conclude from each other's responses, without processes or a network."""
+
+from __future__ import annotations
+
+from contextlib import closing, nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from support.buckets import DictBuckets
+
+from kvorum.common.h2.server.http import HttpRequest
+from kvorum.common.types import Index, MemberID, Revision, Term
+from kvorum.member.backend import Backend
+from kvorum.member.membership import ClusterMember, RaftCluster
+from kvorum.member.peer.http_client import HttpReply
+from kvorum.member.raft.config import Config
+from kvorum.member.raft.rawnode import RawNode
+from kvorum.member.raft.storage import MemoryStorage
+from kvorum.member.raft.types import Entry, HardState, Message, MsgType
+from kvorum.member.server.errors import LostLog
+from kvorum.member.server.repair import comparison
+from kvorum.member.server.repair.checkpoints import Checkpoints
+from kvorum.member.server.repair.log_loss import LogLossDetector
+from kvorum.member.server.repair.majority import Outcome
+from kvorum.member.server.repair.table_digest import TableDigest
+
+IDS = [MemberID(number) for number in (1, 2, 3)]
+
+
+class Network:
+    """A `PeerClient` that calls the handlers of the ``running`` members, by their URLs."""
+
+    def __init__(self) -> None:
+        self.running: dict[str, Node] = {}
+
+    async def request(self, urls: list[str], path: str) -> HttpReply | None:
+        node: Any = self.running.get(urls[0])
+        if node is None:
+            return None
+        handler = node.comparison if path.startswith(comparison.PATH) else node.log_loss
+        response = handler.handle(HttpRequest("GET", path, "", [], b"", "1.1"))
+        return HttpReply(response.status, {}, response.body)
+
+
+class Node:
+    """One of three voters. It has entries of these ``terms``, and ``data`` as its digest."""
+
+    def __init__(
+        self, network: Any, id: int, terms: list[int], *, term: int, data: int = 0
+    ) -> None:
+        storage = MemoryStorage()
+        storage.append([Entry(Term(one), Index(at)) for at, one in enumerate(terms, 1)])
+        storage.set_hard_state(HardState(Term(term), MemberID(0), Index(0)))
+        raft = RawNode(
+            Config(id=MemberID(id), storage=storage, election_tick=10, heartbeat_tick=1)
+        ).raft
+        cluster = RaftCluster(7, MemberID(id), DictBuckets())
+        for one in IDS:
+            cluster.add(ClusterMember(one, (str(one),)))
+        state: Any = SimpleNamespace(essential=data, details=0, index=len(terms))
+        checkpoints = Checkpoints(state, state, revision=lambda: Revision(1), new_epoch=lambda: id)
+        self.comparison = comparison.Comparison(checkpoints, raft, cluster, network)
+        self.log_loss = LogLossDetector(raft, cluster, network)
+        network.running[str(id)] = self
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(("was_decided", "outcome"), [(True, "UNKNOWN"), (False, "DISPUTED")])
+async def test_a_decided_difference_does_not_become_a_dispute(
+    was_decided: bool, outcome: str
+) -> None:
+    network = Network()
+    local, *_ = [Node(network, id, [1], term=1, data=id == 3) for id in IDS]
+    if was_decided:
+        assert (await local.comparison.compare())[:2] == (Outcome.AGREED, {3})
+    del network.running["2"]
+    assert (await local.comparison.compare()).outcome is Outcome[outcome]
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("terms", "term", "is_lost"),
+    [
+        ([1, 3, 3], 3, False),
+        ([1, 3], 3, True),
+        ([1, 3, 3], 2, True),
+        # This log is long enough, but ends with entries that were never committed.
+        ([1, 2, 2, 2], 3, True),
+        # The leader of a later term may have replaced the entry.
+        ([1, 4], 4, False),
+    ],
+)
+async def test_a_log_must_have_the_entry_that_it_has_acknowledged(
+    terms: list[int], term: int, is_lost: bool
+) -> None:
+    network = Network()
+    leader = Node(network, 1, [1, 3, 3], term=3)
+    leader.log_loss.record(Message(MsgType.APP_RESP, IDS[0], IDS[1], Term(3), index=Index(3)))
+    starting = Node(network, 2, terms, term=term)
+    with pytest.raises(LostLog) if is_lost else nullcontext():
+        await starting.log_loss.check(["1"])
+
+
+def test_peer_urls_are_no_reason_to_stop_a_cluster(tmp_path: Path) -> None:
+    """They can be outdated in a database that was taken over from etcd 3.5."""
+    with closing(Backend(tmp_path / "kvorum.mdb")) as backend:
+        digest, cluster = TableDigest(backend), RaftCluster(7, IDS[0], backend)
+        cluster.add(ClusterMember(IDS[0], ("http://old:2380",)))
+        essential, details = digest.essential, digest.details
+        cluster.set_peer_urls(IDS[0], ["http://new:2380"])
+        assert digest.essential == essential
+        assert digest.details != details
