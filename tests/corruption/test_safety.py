@@ -159,6 +159,22 @@ def test_a_leader_repairs_many_records_without_losing_the_leadership(three: list
     assert "starting again" not in leader.log_text()
 
 
+def test_a_member_whose_records_only_etcd_has_asks_to_be_replaced(
+    members: MemberFactory, kvorum: Path, reference: Binaries
+) -> None:
+    three = [
+        members(binary, name=f"m{n}") for n, binary in enumerate([reference.etcd] * 2 + [kvorum])
+    ]
+    victim = filled_cluster(three)[2]
+    write_index(victim)
+    victim.stop()
+    Manifest(victim.data_dir / "member").update(log_is_complete=False)
+    assert flip(victim, value(7))
+    with pytest.raises(RpcFailed):
+        call(victim.start(), RANGE, key=key(7))
+    assert "member remove" in refusal(victim)
+
+
 # The sources of a database
 
 

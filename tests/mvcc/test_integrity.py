@@ -55,7 +55,6 @@ def test_writes_and_compactions_during_a_check_are_not_damage(
         change(store, rng, 3)
         if rng.random() < 0.2 and store.rev > store.compact_rev:
             carry_out(store.compact(rng.randint(max(store.compact_rev, 0) + 1, store.rev)))
-            store.backend.commit_now()
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])

@@ -53,6 +53,7 @@ class _Copies(NamedTuple):
     records: dict[bytes, bytes]
     absent: set[bytes]
     is_final: bool
+    is_etcd: bool = False
 
 
 class _Waiter(NamedTuple):
@@ -147,7 +148,9 @@ class RecordRepairer:
             self._failing_since = self._loop.time()
         is_lost = all(response.is_final for response in responses)
         absent = {rev for response in responses for rev in response.absent}
-        if self._must_replace(absent.intersection(missing), is_lost=is_lost):
+        # An etcd member has the records, so clients should go there until this one is replaced.
+        is_on_etcd = is_lost and any(response.is_etcd for response in responses)
+        if is_on_etcd or self._must_replace(absent.intersection(missing), is_lost=is_lost):
             raise self._replacement(f"{CorruptRecord(missing)}, and no other member sent a copy")
         return set(missing) if is_lost else set()
 
@@ -197,7 +200,8 @@ class RecordRepairer:
             is_final = not fields["behind"]
         except (ValueError, TypeError, KeyError, AttributeError):
             # A 404 only shows that the member runs etcd, not that the revision does not exist.
-            return _Copies(name, {}, set(), reply is not None and reply.status == NOT_KVORUM)
+            is_etcd = reply is not None and reply.status == NOT_KVORUM
+            return _Copies(name, {}, set(), is_final=is_etcd, is_etcd=is_etcd)
         records = {rev: stored[rev][:-SIZE] for rev in batch if is_sound(rev, stored.get(rev, b""))}
         return _Copies(name, records, absent, is_final)
 

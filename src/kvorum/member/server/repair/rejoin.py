@@ -161,7 +161,7 @@ def check_disk(config: ServerConfig) -> None:
     database = Path(config.snap_dir) / FILE_NAME
     log_size = 2 * SEGMENT_SIZE  # the log allocates two segments in advance
     sizes = {config.data_dir: log_size + (database.stat().st_size if database.exists() else 0)}
-    if os.path.isdir(config.wal_dir):
+    if config.wal_dir and Path(config.wal_dir).is_dir():
         sizes[config.wal_dir] = log_size
     for directory, needed in sizes.items():
         disk = os.statvfs(directory)
