@@ -152,7 +152,7 @@ class Damage:
             assert member.process is not None
             assert member.server is not None
             backend, records = member.server.state.backend, _trees(member.disk.root, FILE_NAME)
-            for rev in records[b"key"].order()[-2:]:  # one of them is damaged
+            for rev in records.get(b"key", Tree({})).order()[-2:]:  # one of them is damaged
                 member.process.loop.call_soon(backend.intact_revision, rev)
 
     # Kinds of damage

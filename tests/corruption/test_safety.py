@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import shutil
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
+import lmdb
 import pytest
 from corruption.clusters import (
     MANY,
@@ -29,15 +34,30 @@ from corruption.clusters import (
 from crash.damage import LogFile, copy_folder, flip_in_the_middle
 from support.binaries import Binaries
 from support.forked import run_tool
+from support.leases import Attached
 from support.member import Member, MemberFactory, start_all, start_cluster
-from support.rpc import MEMBER_LIST, PUT, RANGE, STATUS, TXN, Client, RpcFailed, rpc_of
+from support.rpc import (
+    COMPACT,
+    DELETE_RANGE,
+    MEMBER_LIST,
+    PUT,
+    RANGE,
+    STATUS,
+    TXN,
+    Client,
+    RpcFailed,
+    rpc_of,
+)
 from support.wait import wait_for
 
 from kvorum.common.config import ServerConfig
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.types import MemberID
+from kvorum.common.types import LeaseID, MemberID
+from kvorum.member.backend import Backend, pages
 from kvorum.member.membership import ClusterMember
-from kvorum.member.server.repair.manifest import Manifest
+from kvorum.member.mvcc.store import Store
+from kvorum.member.server.repair import scrub_subprocess
+from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.server.repair.rejoin import ClusterView, prepare_to_join
 
 MEMBER_ADD = rpc_of("Cluster", "MemberAdd")
@@ -61,6 +81,26 @@ def pages_with(member: Member, text: bytes) -> dict[int, bytes]:
 def overwrite(member: Member, at: int, data: bytes) -> None:
     with member.database().open("r+b") as file:
         os.pwrite(file.fileno(), data, at)
+
+
+def live_row(index: Path, name: bytes) -> bytes:
+    """Return a key and its value as they are stored in the index."""
+    with (
+        lmdb.open(str(index), subdir=False, readonly=True, lock=False, max_dbs=20) as env,
+        env.begin() as txn,
+    ):
+        rows = txn.cursor(env.open_db(b"live", txn, create=False))
+        return next(one + value for one, value in rows if one.endswith(name))
+
+
+def replace_bytes(path: Path, old: bytes, new: bytes) -> int:
+    """Overwrite each copy of ``old`` in a file that is in use. Return their number."""
+    assert len(old) == len(new)
+    with path.open("r+b") as file:
+        found = list(re.finditer(re.escape(old), file.read()))
+        for match in found:
+            os.pwrite(file.fileno(), new, match.start())
+    return len(found)
 
 
 def join(new: Member, cluster: list[Member], *, is_learner: bool = False) -> Member:
@@ -291,6 +331,66 @@ def test_an_older_page_does_not_bring_a_user_back(three: list[Member]) -> None:
     for at in pages_with(victim, b"stays-here"):
         overwrite(victim, at + 8, older[8:])  # a page starts with its number
     assert call(victim.start(), USER_LIST).users == ["stays-here"]
+
+
+@pytest.mark.parametrize("has_log", [True, False])
+def test_an_outdated_index_does_not_bring_a_key_back(
+    members: MemberFactory, kvorum: Path, has_log: bool
+) -> None:
+    """With an older row in the index, a compaction deletes the tombstone and keeps the put."""
+    [member] = filled_cluster([members(kvorum)], "--self-check-interval=0")
+    index = member.database().with_name("index.mdb")
+
+    def compact() -> None:
+        call(member, COMPACT, revision=call(member, PUT, key=b"a").header.revision, physical=True)
+
+    call(member, PUT, key=key(7), value=b"older")
+    compact()
+    with frozen(member):
+        older = live_row(index, key(7))
+    call(member, PUT, key=key(7), value=b"deleted")
+    compact()
+    with frozen(member):
+        assert replace_bytes(index, live_row(index, key(7)), older)
+    call(member, DELETE_RANGE, key=key(7))
+    compact()
+    member.stop()
+    if has_log:
+        agree([member.start()], MANY - 1)
+    else:
+        Manifest(member.data_dir / "member").update(log_is_complete=False)
+        member.spawn()
+        explanation = refusal(member)
+        assert "deleted keys may have come back" in explanation
+        run_advice(explanation)
+        assert call(member.start(), RANGE, key=key(8)).count == 1
+
+
+def test_a_scrub_finds_an_outdated_list_of_free_pages(tmp_path: Path) -> None:
+    path, versions = tmp_path / "kvorum.mdb", []
+    with closing(Backend(path)) as backend:
+        store = Store(backend, Attached(5))
+        store.restore()
+        for size in range(10):
+            store.put(b"key", bytes(size % 3 * 3 * PAGE), LeaseID(0))
+            backend.commit_now()
+            with closing(pages._Pages(path)) as file:
+                at = file.free_list[1] * PAGE
+            versions.append(path.read_bytes()[at + 8 : at + PAGE])
+    scrub = [sys.executable, "-m", scrub_subprocess.__name__, str(path), "urgent"]
+    assert subprocess.run(scrub, check=False).returncode == 0
+    with path.open("r+b") as damaged:
+        os.pwrite(damaged.fileno(), versions[0], at + 8)
+    assert "free pages" in subprocess.run(scrub, check=False, capture_output=True, text=True).stderr
+
+
+def test_a_known_fault_is_not_handed_over_to_etcd(members: MemberFactory, kvorum: Path) -> None:
+    member = members(kvorum).start()
+    member.stop()
+    Manifest(member.data_dir / "member").update(fault=Fault.DIVERGED)
+    migrate = ["kvorumutl", "migrate", "--to-etcd", f"--data-dir={member.data_dir}"]
+    assert "found damage" in run_tool(migrate, {}).errors
+    assert member.database().exists()
 
 
 # Directories

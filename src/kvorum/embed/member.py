@@ -38,7 +38,7 @@ from kvorum.member.bootstrap.start import bootstrap
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.booted import Booted
 from kvorum.member.server.errors import LOST_LOG, DamagedDatabase
-from kvorum.member.server.repair.manifest import fault_of
+from kvorum.member.server.repair.manifest import is_damage
 from kvorum.member.server.server import Server
 from kvorum.member.server.upkeep.defragment import defragment
 from kvorum.member.wal.errors import WALError
@@ -164,7 +164,7 @@ class Member:
             try:
                 return await self._start()
             except Exception as error:
-                if error is not self.failure or not fault_of(error):
+                if error is not self.failure or not is_damage(error):
                     raise
                 lg.warn("starting again to replace a damaged file", error=str(error))
                 self._reset()

@@ -29,7 +29,7 @@ from kvorum.member.server.errors import (
     MemberRemoved,
     StartError,
 )
-from kvorum.member.server.repair.manifest import fault_of
+from kvorum.member.server.repair.manifest import is_damage
 from kvorum.member.server.repair.startup_check import report_crashes
 from kvorum.member.wal.errors import WALError
 
@@ -112,7 +112,7 @@ async def _serve(config: ServerConfig, farewell: Farewell) -> signal.Signals | N
         cause = died.exception() or died.result()
         if not isinstance(cause, MemberRemoved):
             await member.abdicate()
-        if fault_of(cause) and not _is_looping(restarts, loop.time()):
+        if is_damage(cause) and not _is_looping(restarts, loop.time()):
             restarts.append(loop.time())
             lg.warn("starting again to replace a damaged file", error=str(cause))
         elif not isinstance(cause, MemberRemoved):

@@ -30,7 +30,8 @@ SMALL_FILE_ROWS: Final = 10_000
 """A file with at most this many rows is checked in this process, in up to 50 ms."""
 EXIT_DAMAGED: Final = 3
 """The exit code of a checking process that has found damage."""
-_EXIT_RECORDS_DAMAGED: Final = 4
+EXIT_WRONG_CHECKSUM: Final = 4
+"""The exit code if the only damage is in rows whose checksums show it."""
 CRASH_CODES: Final = (-signal.SIGABRT, -signal.SIGBUS, -signal.SIGSEGV, -signal.SIGFPE)
 """The exit codes of a process that LMDB has crashed. Other signals say nothing about the file."""
 _CHUNK_ROWS: Final = 64
@@ -60,7 +61,7 @@ def check_file(path: Path, *, records: bool) -> None:
     done = run(__name__, str(path), "records" if records else "pages")
     if done.code == EXIT_DAMAGED:
         raise CorruptError(done.reason)
-    if done.code == _EXIT_RECORDS_DAMAGED:
+    if done.code == EXIT_WRONG_CHECKSUM:
         raise CorruptRecords(done.reason)
     if done.code in CRASH_CODES:
         raise CorruptError("it has a page that cannot be read")
@@ -127,18 +128,24 @@ def _chunks(
         raise CorruptError("it has missing or outdated rows")
 
 
+def check_free_list(env: lmdb.Environment) -> None:
+    """Raise CorruptError unless the free pages and those in use add up. The list has no name, but
+    LMDB counts it when it creates a compact copy. This reads the whole file."""
+    try:
+        with open(os.devnull, "wb") as nowhere:
+            env.copyfd(nowhere.fileno(), compact=True)
+    except (lmdb.IncompatibleError, lmdb.CorruptedError, lmdb.PageNotFoundError) as error:
+        raise CorruptError("its list of free pages is outdated") from error
+
+
 def main(path: str, kind: str) -> None:
     try:
         _check_rows(Path(path), records=kind == "records")
-        # The list of free pages has no name, but creating a compact copy reads it.
-        with (
-            lmdb.open(os.fsencode(path), subdir=False, readonly=True, lock=False) as env,
-            open(os.devnull, "wb") as nowhere,
-        ):
-            env.copyfd(nowhere.fileno(), compact=True)
+        with lmdb.open(os.fsencode(path), subdir=False, readonly=True, lock=False) as env:
+            check_free_list(env)
     except (CorruptError, lmdb.Error) as error:
         print(error, file=sys.stderr)
-        sys.exit(_EXIT_RECORDS_DAMAGED if isinstance(error, CorruptRecords) else EXIT_DAMAGED)
+        sys.exit(EXIT_WRONG_CHECKSUM if isinstance(error, CorruptRecords) else EXIT_DAMAGED)
 
 
 if __name__ == "__main__":

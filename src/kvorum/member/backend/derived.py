@@ -32,7 +32,7 @@ from kvorum.member.backend.database import (
     open_environment,
     put_items,
 )
-from kvorum.member.backend.errors import BackendError, DamagedFile, ViewLostError
+from kvorum.member.backend.errors import WRONG_CHECKSUM, BackendError, DamagedFile, ViewLostError
 from kvorum.member.backend.hash import with_pauses
 from kvorum.member.backend.image import Image, image_size
 
@@ -112,14 +112,14 @@ class Table:
             self._low, self._high = low, high
             return None
         if crc32(key + found, self._seed) != _SOUND:
-            raise self._damaged("a row has a wrong checksum")
+            raise self._damaged(WRONG_CHECKSUM)
         return found[:-_SUM]
 
     def _sound(self, row: Item) -> Item:
         """Return a row without its checksum, after verifying it."""
         key, value = row
         if crc32(key + value, self._seed) != _SOUND:
-            raise self._damaged("a row has a wrong checksum")
+            raise self._damaged(WRONG_CHECKSUM)
         return key, value[:-_SUM]
 
     def _neighbours(self, key: bytes) -> tuple[bytes, bytes]:
@@ -215,11 +215,11 @@ class Table:
             while summed + BLOCK <= len(rows):
                 block = b"".join(cells[2 * summed : 2 * (summed + BLOCK)])
                 if crc32(block, self._seed) != expected:
-                    raise self._damaged("a row has a wrong checksum")
+                    raise self._damaged(WRONG_CHECKSUM)
                 summed += BLOCK
         rest = map(add, keys[summed:], values[summed:])
         if not {_SOUND}.issuperset(map(crc32, rest, repeat(self._seed))):
-            raise self._damaged("a row has a wrong checksum")
+            raise self._damaged(WRONG_CHECKSUM)
         self._check_order(keys)
         return keys, [value[:-_SUM] for value in values]
 

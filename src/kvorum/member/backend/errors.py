@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
+
+WRONG_CHECKSUM: Final = "a row has a wrong checksum"
 
 
 class BackendError(Exception):
@@ -56,6 +59,12 @@ class DefragError(BackendError):
 class DamagedFile(BackendError):
     """Raised when a file that was built from the database is damaged. The file was deleted and the
     member must stop. The next start rebuilds the file."""
+
+    @property
+    def is_harmless(self) -> bool:
+        """Whether a checksum has found the damage, so that no wrong row can have been used. Other
+        signs, such as rows out of order, may be those of an outdated page."""
+        return WRONG_CHECKSUM in str(self)
 
 
 class ViewLostError(BackendError):

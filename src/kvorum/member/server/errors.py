@@ -40,6 +40,11 @@ class DamagedDatabase(BadDataDirectory):
     """Raised when a start finds the database missing, empty, outdated or damaged."""
 
 
+class SuspectDatabase(DamagedDatabase):
+    """Raised for a database that passes its own checks, but contradicts its index, or was written
+    with one that was wrong."""
+
+
 class DivergedDatabase(CorruptError):
     """Raised when a running member finds that its data differs from that of the majority."""
 

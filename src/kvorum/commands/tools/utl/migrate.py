@@ -106,6 +106,11 @@ def _to_etcd(data_dir: Path, timeout: float) -> None:
     if not ours.exists():
         sys.stdout.write(f"{snap / ETCD_NAME} already has etcd's format.\n")
         return
+    if fault := manifest.Manifest(snap.parent).facts.fault:
+        raise Failure(
+            f"the member has found damage ({fault}), which etcd would not know of. Start it with"
+            " Kvorum first, which repairs it or says what to do"
+        )
     with open_source(ours, timeout) as source:
         for received in snap.glob(f"*{DB_SUFFIX}"):
             # The member has received this file from a leader, but has not installed it yet. etcd

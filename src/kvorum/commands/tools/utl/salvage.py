@@ -31,10 +31,15 @@ def run(call: Invocation) -> int:
     path = snap_folder(Path(call["data-dir"])) / FILE_NAME
     check_exists(path)
     with reported():
+        manifest = Manifest(path.parent.parent)
         if not _has_damaged_records(path):
-            sys.stdout.write(f"{path} has no damaged records. Nothing was changed.\n")
-            return 0
-        result = _copy_records(path, Path(call["from"])) if call["from"] else _drop_records(path)
+            result = _accept_records(path, manifest)
+        elif call["from"]:
+            result = _copy_records(path, Path(call["from"]))
+        else:
+            result = _drop_records(path, manifest)
+        if manifest.facts.fault == Fault.SUSPECT:
+            manifest.update(fault=Fault.NONE, last_scrub=0.0)
     sys.stdout.write(f"{result}\n")
     return 0
 
@@ -47,6 +52,15 @@ def _has_damaged_records(path: Path) -> bool:
     except CorruptError as error:
         raise Failure(f"{path} cannot be salvaged, because {error}. Restore a backup") from error
     return False
+
+
+def _accept_records(path: Path, manifest: Manifest) -> str:
+    """Delete an index that may be wrong, and return a summary."""
+    if manifest.facts.fault != Fault.SUSPECT:
+        return f"{path} has no damaged records. Nothing was changed."
+    with closing(Backend(path)) as backend:
+        backend.derived.remove()
+    return "The records are used as they are. You can start the member again."
 
 
 def _copy_records(path: Path, source: Path) -> str:
@@ -87,14 +101,14 @@ def _stored_records(path: Path, revisions: list[bytes]) -> dict[bytes, bytes]:
         raise Failure(f"cannot read {path} as a member's database: {error}") from error
 
 
-def _drop_records(path: Path) -> str:
+def _drop_records(path: Path, manifest: Manifest) -> str:
     """Delete the damaged records, and return a summary."""
     with closing(Backend(path)) as backend:
         cluster, store = RaftCluster(0, MemberID(0), backend), StoreReader(backend)
         cluster.restore()
         store.read_marks()
         shutil.copy(path, f"{path}{KEPT_SUFFIX}")
-        lost, manifest = _damaged_revisions(backend), Manifest(path.parent.parent)
+        lost = _damaged_revisions(backend)
         # The log would rebuild the database as it was, not as clients see it from now on.
         manifest.update(log_is_complete=False)
         if has_peers := len(cluster.members) > 1:

@@ -22,6 +22,8 @@ class Remains(Enum):
     """The database is intact, but the log is not."""
     MOST_RECORDS = auto()
     """Only some records of the database are damaged."""
+    SUSPECT_RECORDS = auto()
+    """The database is intact, but some of its records may be wrong."""
     NOTHING = auto()
 
 
@@ -103,6 +105,12 @@ def accept_loss(config: ServerConfig, remains: Remains, *, has_peers: bool = Fal
     )
     if remains is Remains.NOTHING:
         return f"To continue, {restore}"
+    if remains is Remains.SUSPECT_RECORDS:
+        command = _restore(config, None) if has_peers else _salvage(config)
+        return (
+            "A few keys may be missing or outdated, and deleted keys may have come back. To accept"
+            f" that, run `{command}`. Otherwise, {restore}"
+        )
     if has_peers:
         return (
             "To drop the damaged records and the writes that were only in the log, run"

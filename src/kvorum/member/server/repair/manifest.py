@@ -29,8 +29,11 @@ class Fault(StrEnum):
     """What a member has found to be wrong with its files."""
 
     NONE = ""
+    DAMAGED = "damaged"
+    """A start has found the database damaged. The next one checks all of it."""
     SUSPECT = "suspect"
-    """The database or the index is damaged. A complete check of the database shows which."""
+    """The database is damaged, or the index had an outdated page. Writes and compactions depend on
+    the index, so the records may be wrong even if they pass every local check."""
     DIVERGED = "diverged"
     """The database has wrong data, although it may pass every local check."""
     REBUILD_FAILED = "rebuild_failed"
@@ -91,7 +94,7 @@ class Manifest:
     def record_failure(self, error: BaseException) -> None:
         """If ``error`` shows damage, make the next start repair it."""
         fault = fault_of(error)
-        # A suspicion can be cleared by a local check, so it must not replace a known fault.
+        # A suspicion allows a rebuild from the log, so it must not replace a known fault.
         if not fault or (fault is Fault.SUSPECT and self.facts.fault):
             return
         try:
@@ -108,9 +111,14 @@ def fault_of(error: BaseException) -> Fault:
         return Fault.REBUILD_FAILED
     if isinstance(error, DivergedDatabase):
         return Fault.DIVERGED
-    if isinstance(error, CorruptError | CorruptRecord | DamagedFile):
-        return Fault.SUSPECT
-    return Fault.NONE
+    if isinstance(error, DamagedFile):
+        return Fault.NONE if error.is_harmless else Fault.SUSPECT
+    return Fault.SUSPECT if isinstance(error, CorruptError | CorruptRecord) else Fault.NONE
+
+
+def is_damage(error: BaseException) -> bool:
+    """Whether another start may repair the cause of a running member's error."""
+    return bool(fault_of(error)) or isinstance(error, DamagedFile)
 
 
 def _read(path: Path) -> Facts:

@@ -16,7 +16,7 @@ from typing import Final
 import lmdb
 
 from kvorum.member.backend import INDEX_NAME, CorruptError, CorruptRecord, DamagedFile
-from kvorum.member.backend.check import EXIT_DAMAGED
+from kvorum.member.backend.check import EXIT_DAMAGED, EXIT_WRONG_CHECKSUM, check_free_list
 from kvorum.member.backend.foreign import ForeignDatabase, ForeignTables
 from kvorum.member.mvcc.index import Mismatch
 from kvorum.member.mvcc.integrity import check_store, damaged_records
@@ -56,6 +56,8 @@ def scrub(path: Path, *, is_urgent: bool) -> None:
             pause(began)
             began = time.perf_counter()
             replica.refresh()
+    replica.rest()
+    check_free_list(replica.database.env)
 
 
 def main(path: str, pace: str) -> None:
@@ -67,7 +69,8 @@ def main(path: str, pace: str) -> None:
         print(*(rev.hex() for rev in error.revisions))
     except (CorruptError, DamagedFile, Mismatch, lmdb.CorruptedError) as error:
         print(error, file=sys.stderr)
-        sys.exit(EXIT_DAMAGED)
+        is_harmless = isinstance(error, DamagedFile) and error.is_harmless
+        sys.exit(EXIT_WRONG_CHECKSUM if is_harmless else EXIT_DAMAGED)
 
 
 if __name__ == "__main__":

@@ -21,7 +21,8 @@ from kvorum.common.log import get_logger
 from kvorum.common.process import has_interpreter
 from kvorum.common.types import MemberID
 from kvorum.member.backend import CorruptError, CorruptRecord, ViewLostError
-from kvorum.member.backend.check import CRASH_CODES, EXIT_DAMAGED
+from kvorum.member.backend.check import CRASH_CODES, EXIT_DAMAGED, EXIT_WRONG_CHECKSUM
+from kvorum.member.backend.errors import WRONG_CHECKSUM
 from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.member.mvcc.index import Mismatch
@@ -48,6 +49,7 @@ HASH_BYTES_PER_SECOND: Final = 2 << 20
 """The timeout for another member's hash grows with the size of the database at this rate."""
 HASH_ATTEMPTS: Final = 3
 """Hashes may differ if a compaction comes between them, so they are computed again."""
+CONFIRM_SECONDS: Final = 1.0
 _SUBPROCESS: Final = "kvorum.member.server.repair.scrub_subprocess"
 _READ_BARRIER: Final = "/downgrade/enabled"
 """The only path on etcd's peer port that waits until the member is up to date."""
@@ -114,10 +116,7 @@ class Scrubber:
         while damaged := await self._check_files(is_urgent):
             await self.records.until_repaired(CorruptRecord(damaged))
             await self.store.backend.commit()
-        for _ in range(HASH_ATTEMPTS):
-            verdict = await self._compare_hashes()
-            if verdict.outcome is Outcome.AGREED and not verdict.differing:
-                break
+        verdict = await self._confirmed_verdict()
         self.on_verdict(verdict)
         if verdict.outcome is not Outcome.AGREED or verdict.differing:
             return False
@@ -158,6 +157,8 @@ class Scrubber:
             return [], "it has a page that cannot be read"
         if done.code == EXIT_DAMAGED:
             return [], done.reason
+        if done.code == EXIT_WRONG_CHECKSUM:
+            raise backend.derived.damaged(WRONG_CHECKSUM)
         if done.code:
             raise OSError(done.reason or f"the process ended with exit code {done.code}")
         return [bytes.fromhex(rev.decode()) for rev in done.output.split()], ""
@@ -176,10 +177,25 @@ class Scrubber:
 
     # The other members
 
+    async def _confirmed_verdict(self) -> Verdict:
+        """Compare the hashes. A difference only counts if it is found twice."""
+        last = Verdict(Outcome.UNKNOWN)
+        for _ in range(HASH_ATTEMPTS):
+            verdict = await self._compare_hashes()
+            if verdict.differing & last.differing or (
+                verdict.outcome is Outcome.AGREED and not verdict.differing
+            ):
+                return verdict
+            if verdict.differing:
+                last = verdict
+                await asyncio.sleep(CONFIRM_SECONDS)
+        return Verdict(Outcome.UNKNOWN)
+
     async def _compare_hashes(self) -> Verdict:
         local, others = self.cluster.local, self.cluster.others()
         values: dict[MemberID, Hashable] = {}
         if others:
+            is_empty = not self.store.index.next_keys(b"", 1)
             own, _ = await self.store.hash_kv()
             timeout = HASH_TIMEOUT_SECONDS + self.store.backend.size() / HASH_BYTES_PER_SECOND
             hashes = PeerHashes(self.cluster, self.peers.http, timeout)
@@ -190,6 +206,9 @@ class Scrubber:
             )
             await until_fresh(self.reads)
             values = {one.member: self._comparable(own, one) for one in found if one is not None}
+            # Without live keys, etcd also hashes the records that it has yet to compact.
+            if is_empty and own.compact_rev > 0:
+                values = {id: one for id, one in values.items() if _is_certain(one, own.hash)}
             values[local] = own.hash
 
         def equal(one: MemberID, other: MemberID) -> bool | None:
@@ -219,3 +238,8 @@ class Scrubber:
         if theirs.hash is None or (theirs.hash.compact_rev, theirs.hash.rev) != own[1:]:
             return None
         return ("ahead", theirs.hash.hash) if theirs.revision > self.store.rev else theirs.hash.hash
+
+
+def _is_certain(theirs: Hashable, own: int) -> bool:
+    """Whether a value from `Scrubber._comparable` shows more than a different hash."""
+    return theirs == own or not isinstance(theirs, int)

@@ -310,8 +310,9 @@ class RepairService:
         if self._is_stopped:
             return
         if isinstance(error, CorruptRecord):
-            self.records.add(error.revisions)
-            self.scrubber.request()  # there is probably more
+            # A scrub reports known damage, too, which must not start the next one.
+            if self.records.add(error.revisions):
+                self.scrubber.request()  # there is probably more
         elif isinstance(error, CorruptError):
             self.failed(error)
 

@@ -27,7 +27,7 @@ from kvorum.member.backend import FILE_NAME, CorruptError
 from kvorum.member.backend.check import CorruptRecords, check_file
 from kvorum.member.membership import ClusterMember
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.errors import LOST_LOG, DamagedDatabase, LostLog
+from kvorum.member.server.errors import LOST_LOG, DamagedDatabase, LostLog, SuspectDatabase
 from kvorum.member.server.repair import advice, rejoin
 from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.server.repair.rejoin import CannotReplace, ClusterView
@@ -109,7 +109,9 @@ class _Repair:
 
     async def _replace_database(self, replacer: DatabaseReplacer) -> bool:
         manifest, self._former = self.manifest, replacer.metadata.NodeID
-        manifest.update(fault=manifest.facts.fault or Fault.SUSPECT)
+        found = Fault.SUSPECT if isinstance(self.damage, SuspectDatabase) else Fault.DAMAGED
+        if manifest.facts.fault in (Fault.NONE, Fault.DAMAGED):
+            manifest.update(fault=found)
         candidates = list(self._urls)
         while True:
             await self._view_cluster()
@@ -240,5 +242,7 @@ class _Repair:
             return advice.Remains.MOST_RECORDS if is_partial else advice.Remains.NOTHING
         except OSError:
             return advice.Remains.NOTHING
+        if isinstance(self.damage, SuspectDatabase):
+            return advice.Remains.SUSPECT_RECORDS
         is_usable = not isinstance(self.damage, DamagedDatabase)
         return advice.Remains.DATABASE if is_usable else advice.Remains.NOTHING

@@ -23,6 +23,7 @@ from kvorum.common.config import ServerConfig
 from kvorum.common.directories import fsync_directory
 from kvorum.common.log import get_logger
 from kvorum.member.backend import (
+    FILE_NAME,
     INDEX_NAME,
     Backend,
     BackendError,
@@ -38,7 +39,13 @@ from kvorum.member.mvcc.index import Mismatch
 from kvorum.member.mvcc.indexer import WRITE_AT
 from kvorum.member.mvcc.integrity import check_store
 from kvorum.member.mvcc.store import Store
-from kvorum.member.server.errors import BadDataDirectory, DamagedDatabase, LostLog, StartError
+from kvorum.member.server.errors import (
+    BadDataDirectory,
+    DamagedDatabase,
+    LostLog,
+    StartError,
+    SuspectDatabase,
+)
 from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.wal.names import exists
 
@@ -60,19 +67,24 @@ def check_files(database: Path, manifest: Manifest) -> None:
         _marker(database).touch()
         return
     # A file that another process is writing to would look damaged.
-    lock = lock_file(database)
+    lock, fault = lock_file(database), manifest.facts.fault
     try:
-        _check_database(database, is_suspect=manifest.facts.fault == Fault.SUSPECT)
+        _check_database(database, is_suspect=fault in (Fault.DAMAGED, Fault.SUSPECT))
     except CorruptError as error:
         raise DamagedDatabase(f"the database {database} is damaged: {error}") from error
     finally:
         fcntl.flock(lock, fcntl.LOCK_UN)  # a process that has just forked shares the lock
         os.close(lock)
-    if manifest.facts.fault == Fault.SUSPECT:
-        # The index was damaged, and entries may have been applied with it, so a scrub is due.
-        manifest.update(fault=Fault.NONE, last_scrub=0.0)
+    if fault == Fault.SUSPECT:
+        raise _suspect(database, "the member has found damage in it, or in its index")
+    if fault == Fault.DAMAGED:
+        manifest.update(fault=Fault.NONE)
     _marker(database).touch()
     _crash_report(database).unlink(missing_ok=True)
+
+
+def _suspect(database: Path, why: object) -> SuspectDatabase:
+    return SuspectDatabase(f"the database {database} may have wrong records: {why}")
 
 
 def undo_failed_rebuild(database: Path, manifest: Manifest) -> None:
@@ -88,7 +100,8 @@ def undo_failed_rebuild(database: Path, manifest: Manifest) -> None:
         damaged.replace(database)
     fsync_directory(database.parent)
     # The start finds the original damage again, and now knows that the log is no source.
-    manifest.update(fault=Fault.NONE, log_is_complete=False, baseline=None, last_repair=0.0)
+    fault = manifest.facts.last_fault
+    manifest.update(fault=fault, log_is_complete=False, baseline=None, last_repair=0.0)
     lg.warn("could not rebuild the database from the log", path=str(database))
 
 
@@ -109,29 +122,39 @@ def _check_database(database: Path, *, is_suspect: bool) -> None:
         # The start reads the records that are not in the index yet.
         limits = {Bucket.KEY.encode(): 2 * WRITE_AT} if index.exists() else {}
         pages.check_headers(database, limits)
-    if index.exists() and (is_suspect or not _is_intact(index, is_thorough)):
+    if index.exists() and not _is_readable(index, is_thorough):
         lg.warn("the index will be rebuilt", path=str(index))
         index.unlink()
 
 
-def _is_intact(index: Path, is_thorough: bool) -> bool:
+def _is_readable(index: Path, is_thorough: bool) -> bool:
+    """Return false if the index has a page that LMDB cannot have used. Raises SuspectDatabase if
+    its pages are valid, but do not belong together."""
     try:
-        if is_thorough or is_small(index):
-            check_file(index, records=False)
+        if not (is_thorough or is_small(index)):
+            return True
+        if pages.SUPPORTED:
+            pages.check_headers(index, {})
     except CorruptError:
         return False
+    try:
+        check_file(index, records=False)
+    except CorruptError as error:
+        raise _suspect(index.with_name(FILE_NAME), f"its index is damaged: {error}") from error
     return True
 
 
 def check_small_store(store: Store) -> None:
-    """If a store that was just loaded is small, check its index against the records, and rebuild it
-    if they do not match. Raises CorruptError."""
+    """If a store that was just loaded is small, check its index against the records. Raises
+    CorruptError, SuspectDatabase."""
     if store.backend.count_revisions() > SMALL_FILE_ROWS:
         return
     try:
         for _ in check_store(store):
             pass
     except (Mismatch, DamagedFile) as error:
+        if not (isinstance(error, DamagedFile) and error.is_harmless):
+            raise _suspect(store.backend.path, error) from error
         lg.warn("the index does not match the database", error=str(error))
         store.backend.derived.remove()
         store.restore()

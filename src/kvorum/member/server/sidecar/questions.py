@@ -108,6 +108,7 @@ class Questions:
         repair = self.parts.repair
         facts = repair.manifest.facts
         faults: dict[str, insightpb.Integrity.Fault.ValueType] = {
+            Fault.DAMAGED: insightpb.Integrity.DAMAGED_DATABASE,
             Fault.SUSPECT: insightpb.Integrity.DAMAGED_DATABASE,
             Fault.DIVERGED: insightpb.Integrity.DIVERGED,
             Fault.LOG_LOST: insightpb.Integrity.LOST_LOG,
