@@ -103,6 +103,15 @@ async def test_a_log_must_have_the_entry_that_it_has_acknowledged(
         await starting.log_loss.check(["1"])
 
 
+@pytest.mark.asyncio
+@pytest.mark.parametrize("term", [1, 2])
+async def test_a_log_must_have_its_vote_unless_a_restore_has_made_it_up(term: int) -> None:
+    network = Network()
+    Node(network, 1, [1], term=term).log_loss.raft.vote = IDS[1]
+    with pytest.raises(LostLog) if term > 1 else nullcontext():
+        await Node(network, 2, [1], term=term).log_loss.check(["1"])
+
+
 def test_peer_urls_are_no_reason_to_stop_a_cluster(tmp_path: Path) -> None:
     """They can be outdated in a database that was taken over from etcd 3.5."""
     with closing(Backend(tmp_path / "kvorum.mdb")) as backend:

@@ -76,7 +76,8 @@ def _add(config: ServerConfig, view: ClusterView, voters: list[ClusterMember]) -
 
 def _member_command(voters: list[ClusterMember], *arguments: str) -> str:
     urls = ",".join(url for voter in voters for url in voter.client_urls)
-    return join(["kvorumctl", f"--endpoints={urls}", "member", *arguments])
+    # Members that were never ready have not published their URLs.
+    return join(["kvorumctl", f"--endpoints={urls or 'CLIENT_URL'}", "member", *arguments])
 
 
 def copy_records(config: ServerConfig) -> str:

@@ -148,7 +148,8 @@ class LogLossDetector:
         seen = max(witness.vote_term, witness.ack_term)
         if seen > term:
             lost = f"a message from this member in term {seen}"
-        elif 0 < witness.vote_term == term and self.raft.vote == NONE:
+        # Term 1 has no election, but etcdutl's restore records a vote in it.
+        elif 1 < witness.vote_term == term and self.raft.vote == NONE:
             lost = "a vote from this member in that term"
         elif witness.ack_term == term and not self._has_acknowledged_entry(witness):
             lost = f"this member's acknowledgement of entry {witness.ack_index}"

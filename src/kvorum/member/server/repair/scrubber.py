@@ -39,7 +39,8 @@ from kvorum.member.server.repair.records import RecordRepairer
 START_DELAY_SECONDS: Final = 60.0
 """A scrub that is overdue waits this long after a start, when the member has other work."""
 RETRY_SECONDS: Final = 30.0
-"""The minimum pause after a scrub that found differences, or had no result."""
+"""The pause after a scrub that found differences, or had no result. It doubles while the members
+cannot be compared, which never ends if most of them run etcd 3.5."""
 REST_FACTOR: Final = 10
 """An extra scrub starts no sooner than this many times the duration of the last one after it."""
 STALL_SECONDS: Final = 300.0
@@ -77,6 +78,7 @@ class Scrubber:
 
     def __post_init__(self) -> None:
         self._requested = asyncio.Event()
+        self._retry_seconds = RETRY_SECONDS
 
     def request(self) -> None:
         """Scrub soon, because there is a sign of damage."""
@@ -103,7 +105,9 @@ class Scrubber:
                 lg.info("finished the scrub", took=timedelta(seconds=took))
             rest = min(self.interval, REST_FACTOR * took)
             await asyncio.sleep(rest)
-            delay = self._seconds_until_due() if is_done else min(self.interval, RETRY_SECONDS)
+            delay = (
+                self._seconds_until_due() if is_done else min(self.interval, self._retry_seconds)
+            )
 
     def _seconds_until_due(self) -> float:
         age = self.unix_time() - self.manifest.facts.last_scrub
@@ -118,6 +122,8 @@ class Scrubber:
             await self.store.backend.commit()
         verdict = await self._confirmed_verdict()
         self.on_verdict(verdict)
+        is_unknown = verdict.outcome is Outcome.UNKNOWN
+        self._retry_seconds = 2 * self._retry_seconds if is_unknown else RETRY_SECONDS
         if verdict.outcome is not Outcome.AGREED or verdict.differing:
             return False
         now = self.unix_time()

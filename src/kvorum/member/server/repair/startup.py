@@ -25,7 +25,7 @@ from kvorum.common.config import ServerConfig
 from kvorum.common.log import get_logger
 from kvorum.member.backend import FILE_NAME, CorruptError
 from kvorum.member.backend.check import CorruptRecords, check_file
-from kvorum.member.membership import ClusterMember
+from kvorum.member.membership import ClusterMember, quorum
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.errors import LOST_LOG, DamagedDatabase, LostLog, SuspectDatabase
 from kvorum.member.server.repair import advice, rejoin
@@ -208,7 +208,12 @@ class _Repair:
                     return why + advice.correct_peer_urls(listed)
         for view in self._views:
             voters = [member for member in view.members if not member.is_learner]
-            if len(self._running(voters)) > len(voters) // 2:
+            running_ids = {member.id for member in self._running(voters)}
+            if len(running_ids) > len(voters) // 2:
+                staying = [member for member in voters if member != view.own]
+                # Otherwise, the cluster would allow the removal, but not the addition.
+                if not quorum.healthy_to_add(staying, running_ids.__contains__):
+                    why += f"{start_others} If they are permanently lost, remove them first. "
                 return why + advice.replace_member(self.config, view)
         for view in self._views:
             if running := self._running([one for one in view.members if not one.is_learner]):
