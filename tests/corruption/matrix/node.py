@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import signal
+from contextlib import closing, suppress
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -137,3 +139,10 @@ class Node(Member):
     def is_leader(self) -> bool:
         status = self.retry(STATUS)
         return bool(status.leader == status.header.member_id)
+
+    def read_all_records(self) -> None:
+        """Request a hash like another member, which a learner allows, too. It may fail."""
+        connection = HTTPConnection(self.peer_url.partition("://")[2], timeout=10)
+        with closing(connection), suppress(OSError, HTTPException):
+            connection.request("GET", "/members/hashkv", b"{}")
+            connection.getresponse().read()

@@ -196,6 +196,8 @@ class _Trial:
         wait_for(is_settled, "repair", timeout=SETTLE_SECONDS, every=0.3)
         self._start_members_that_are_down()
         # Some damage is only found by the writes and reads.
+        for node in self.damaged:
+            node.read_all_records()
         time.sleep(1.0)
         self.damaged = self.nodes
         wait_for(is_settled, "healthy cluster", timeout=SETTLE_SECONDS, every=0.3)

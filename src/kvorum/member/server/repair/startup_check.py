@@ -34,6 +34,7 @@ from kvorum.member.backend import (
 )
 from kvorum.member.backend.check import SMALL_FILE_ROWS, CorruptRecords, check_file, is_small
 from kvorum.member.backend.database import lock_file
+from kvorum.member.backend.image import image_size
 from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.index import Mismatch
 from kvorum.member.mvcc.indexer import WRITE_AT
@@ -135,6 +136,8 @@ def _is_readable(index: Path, is_thorough: bool) -> bool:
             return True
         if pages.SUPPORTED:
             pages.check_headers(index, {})
+            if index.stat().st_size < image_size(index):
+                return False
     except CorruptError:
         return False
     try:
