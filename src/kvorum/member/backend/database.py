@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
 import lmdb
 
@@ -229,7 +229,7 @@ class Database:
             added: Counter[Bucket] = Counter()
             for bucket, items in batches:
                 if bucket is Bucket.KEY:
-                    put_items(txn, self.dbs[bucket], with_sums(items), ascending=True)
+                    put_items(txn, self.dbs[bucket], with_sums(dict(items)), ascending=True)
                 else:
                     added[bucket] += self._change_rows(txn, bucket, dict(items))
             totals.update(txn, self.totals_db, self.dbs, added)
@@ -238,10 +238,11 @@ class Database:
         """Write the changes of bucket ``key``. Revisions are short enough to be stored
         unchanged."""
         db = self.dbs[Bucket.KEY]
-        puts = [(key, value) for key, value in changes.items() if value is not None]
+        puts = cast(Mapping[bytes, bytes], changes)
         # Deletions are rare, except in compactions.
-        if len(puts) < len(changes):
-            for key in sorted(key for key, value in changes.items() if value is None):
+        if not all(changes.values()):
+            puts = {key: value for key, value in changes.items() if value is not None}
+            for key in sorted(changes.keys() - puts.keys()):
                 txn.delete(key, db=db)
         put_items(txn, db, with_sums(puts), ascending=True)
 
@@ -253,7 +254,7 @@ class Database:
         added = -sum(totals.checksum_of(txn.get(stored_key(key), None, db)) for key in changes)
         for key in sorted(key for key, value in changes.items() if value is None):
             txn.delete(stored_key(key), db=db)
-        rows = with_sums(stored_item(k, v) for k, v in changes.items() if v is not None)
+        rows = with_sums(dict(stored_item(k, v) for k, v in changes.items() if v is not None))
         put_items(txn, db, rows, ascending=False)
         return added + sum(totals.checksum_of(stored) for _, stored in rows)
 

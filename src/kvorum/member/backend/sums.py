@@ -6,8 +6,10 @@ to a value can make LMDB return it for another key.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from operator import add
+from struct import Struct
+from typing import Any, Final
 
 from google_crc32c import extend, value
 
@@ -18,14 +20,19 @@ SIZE: Final = 4
 """The size of a checksum in bytes."""
 _SOUND: Final = 0x48674BC7
 """The CRC-32C of any data that is followed by its own CRC-32C."""
+_pack: Final = Struct("<I").pack
 
 OnCorruptRow = Callable[[bytes], BackendError]
 """Returns the error to raise for the key of a row with a wrong checksum."""
 
 
-def with_sums(items: Iterable[Item]) -> list[Item]:
-    """Return some items as they are stored."""
-    return [(key, data + extend(value(key), data).to_bytes(4, "little")) for key, data in items]
+def with_sums(rows: Mapping[bytes, bytes]) -> list[Item]:
+    """Return some rows as they are stored."""
+    # Every write passes through here, so each step is a loop in C.
+    data = rows.values()
+    sums = map(_pack, map(value, map(add, rows, data)))
+    stored: Any = zip(rows, map(add, data, sums), strict=True)  # mypyc would unpack a typed one
+    return list(stored)
 
 
 def is_sound(key: bytes, stored: bytes) -> bool:

@@ -72,7 +72,7 @@ def _write(
     txn: lmdb.Transaction[bytes], table: lmdb._Database, dbs: Handles, sums: list[int]
 ) -> None:
     row = _SUMS.pack(*(total % _MODULUS for total in sums)) + _last_revision(txn, dbs)
-    [(key, stored)] = with_sums([(_ROW, row)])
+    [(key, stored)] = with_sums({_ROW: row})
     txn.put(key, stored, db=table)
 
 

@@ -237,14 +237,14 @@ class RecordRepairer:
                 raise ValueError
         except (ValueError, TypeError, KeyError):
             return text_response(400, "not a list of revisions")
-        found, absent, is_behind, size = [], [], False, 0
+        found, absent, is_behind, size = {}, [], False, 0
         for rev in wanted:
             if size > BATCH_BYTES:
                 break
             if main_of(rev) > self._store.rev:
                 is_behind = True
             elif (record := self._backend.intact_revision(rev)) is not None:
-                found.append((rev, record))
+                found[rev] = record
                 size += len(record)
             elif not self._backend.is_damaged(rev):
                 absent.append(rev.hex())
