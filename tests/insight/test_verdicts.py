@@ -110,7 +110,7 @@ def test_it_takes_two_to_blame_a_member() -> None:
 def test_doctor_combines_both_sides_of_a_partition() -> None:
     most = look(linked("n1", good(2), bad(3)), linked("n2", good(1), bad(3)), silent("n3", LATE))
     alone = look(silent("n1", LATE), silent("n2", LATE), lonely("n3", bad(1), bad(2)))
-    response = combined([Opinion("c", alone, 5.0), Opinion("a", most, 5.1)])
+    response = combined([Opinion("c", alone, 5.0), Opinion("a", most, 5.1)], {})
     assert verdict(response) == "Writes work: but not through n3"
     assert faults(response) == ["n3 is running, but is cut off from the other members."]
 

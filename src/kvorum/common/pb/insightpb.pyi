@@ -181,7 +181,7 @@ class Launch(_message.Message):
     namespace: _builtins.str
     """of the pod"""
     command: _builtins.str
-    """starts it in a terminal; empty if that would show a secret"""
+    """starts it in a terminal. Only in the member's own file: never sent, and ignored if it is"""
     pid: _builtins.int
     """only in a terminal"""
     data_dir: _builtins.str
@@ -826,16 +826,61 @@ class DiagnoseRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    EVIDENCE_FIELD_NUMBER: _builtins.int
+    evidence: _builtins.bool
+    """also return what the rules were applied to, so that the client can apply its own"""
     def __init__(
         self,
+        *,
+        evidence: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evidence", b"evidence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DiagnoseRequest: _TypeAlias = DiagnoseRequest  # noqa: Y015
+
+@_typing.final
+class Evidence(_message.Message):
+    """What a diagnosis is based on, besides the members' reports."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NOW_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    TRAFFIC_FIELD_NUMBER: _builtins.int
+    USUAL_FIELD_NUMBER: _builtins.int
+    SPACE_FIELD_NUMBER: _builtins.int
+    now: _builtins.int
+    revision: _builtins.int
+    @_builtins.property
+    def traffic(self) -> Global___TrafficResponse:
+        """of the last minute"""
+
+    @_builtins.property
+    def usual(self) -> Global___TrafficResponse:
+        """of the last hour"""
+
+    @_builtins.property
+    def space(self) -> Global___SpaceResponse: ...
+    def __init__(
+        self,
+        *,
+        now: _builtins.int = ...,
+        revision: _builtins.int = ...,
+        traffic: Global___TrafficResponse | None = ...,
+        usual: Global___TrafficResponse | None = ...,
+        space: Global___SpaceResponse | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["space", b"space", "traffic", b"traffic", "usual", b"usual"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["now", b"now", "revision", b"revision", "space", b"space", "traffic", b"traffic", "usual", b"usual"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Evidence: _TypeAlias = Evidence  # noqa: Y015
 
 @_typing.final
 class DiagnoseResponse(_message.Message):
@@ -847,6 +892,7 @@ class DiagnoseResponse(_message.Message):
     NEXT_FIELD_NUMBER: _builtins.int
     CHECKS_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    EVIDENCE_FIELD_NUMBER: _builtins.int
     checks: _builtins.int
     """the number of rules that were applied"""
     @_builtins.property
@@ -867,6 +913,8 @@ class DiagnoseResponse(_message.Message):
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberReport]:
         """the reports that the rules were applied to, by name"""
 
+    @_builtins.property
+    def evidence(self) -> Global___Evidence: ...
     def __init__(
         self,
         *,
@@ -876,10 +924,11 @@ class DiagnoseResponse(_message.Message):
         next: _abc.Iterable[Global___Finding] | None = ...,
         checks: _builtins.int = ...,
         members: _abc.Iterable[Global___MemberReport] | None = ...,
+        evidence: Global___Evidence | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["evidence", b"evidence", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "facts", b"facts", "findings", b"findings", "header", b"header", "members", b"members", "next", b"next"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "evidence", b"evidence", "facts", b"facts", "findings", b"findings", "header", b"header", "members", b"members", "next", b"next"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

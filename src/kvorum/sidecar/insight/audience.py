@@ -68,7 +68,8 @@ FIELDS: Final[Mapping[str, _Seen]] = {
     ),
     "insightpb.LastWords": _Seen("member time cause withdrawn", root="place", hinted="error"),
     "insightpb.Certificate": _Seen("use ends renews", root="file name"),
-    "insightpb.DiagnoseResponse": _Seen("header facts findings next checks members"),
+    "insightpb.DiagnoseResponse": _Seen("header facts findings next checks members evidence"),
+    "insightpb.Evidence": _Seen("now revision traffic usual space"),
     "insightpb.Fact": _Seen("question severity answer detail detail_severity"),
     "insightpb.Finding": _Seen(
         "rule severity fault figures since ended first command on link member column",

@@ -13,7 +13,7 @@ from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.audience import Audience, shown_to
 from kvorum.sidecar.insight.insight import Insight
 from kvorum.sidecar.insight.questions import Question
-from kvorum.sidecar.insight.rules.diagnosis import AFTER, diagnose
+from kvorum.sidecar.insight.rules.diagnosis import diagnose, identity, resolved
 from kvorum.sidecar.insight.rules.scene import Scene, Writability
 from kvorum.sidecar.insight.shared import Shared
 
@@ -23,8 +23,6 @@ REMEMBERED: Final = 60_000
 """Milliseconds for which resolved findings are shown."""
 MINUTE: Final = 60
 HOUR: Final = 3600
-_AFTER_ALL: Final = {"slow-disk": "The disks are fast again."}
-"""The texts for resolved findings that were about all members, and so name none."""
 STATISTICS_PATIENCE: Final = 0.3
 """Seconds for which a diagnosis waits for statistics after the members have reported."""
 ELECTION: Final = 2.2
@@ -66,7 +64,14 @@ class DiagnoseQuestion(Question):
             self._state = state
             self._scene.forget()
             self._whole.forget()
-        return await self._whole.get()
+        return self.part(request, await self._whole.get())
+
+    def part(self, request: pb.DiagnoseRequest, overview: Any) -> pb.DiagnoseResponse:
+        found = pb.DiagnoseResponse()
+        found.CopyFrom(overview)
+        if not request.evidence:
+            found.ClearField("evidence")
+        return found
 
     async def overview(self, request: pb.DiagnoseRequest) -> pb.DiagnoseResponse:
         # These findings are based only on data that every user may see, so they cannot reveal more.
@@ -141,6 +146,10 @@ def _diagnosed(scene: Scene, course: Course) -> pb.DiagnoseResponse:
     findings = course.follow(list(found.findings), scene.now)
     del found.findings[:]
     found.findings.extend(findings)
+    _, now, revision, traffic, usual, space = scene
+    found.evidence.CopyFrom(
+        pb.Evidence(now=now, revision=revision, traffic=traffic, usual=usual, space=space)
+    )
     return found
 
 
@@ -156,9 +165,9 @@ class Course:
     def follow(self, found: list[pb.Finding], now: int) -> list[pb.Finding]:
         """Add start times to the current findings, and append those that have been resolved."""
         watched = now - self._looked < WATCHED
-        present = {_identity(finding): finding for finding in found}
-        for identity, finding in present.items():
-            before = self._known.get(identity)
+        present = {identity(finding): finding for finding in found}
+        for key, finding in present.items():
+            before = self._known.get(key)
             if before is not None and before.HasField("since"):
                 finding.since = before.since
             # A finding without a member, link or address is general advice, and has no start time.
@@ -174,9 +183,9 @@ class Course:
             # the majority can be restored while the member named in that finding is still down.
             silent = {one.member for one in found if one.rule in ("silent", "not-yet-valid")}
             self._ended += [
-                _ended(finding, now)
-                for identity, finding in self._known.items()
-                if identity not in present
+                resolved(finding, now)
+                for key, finding in self._known.items()
+                if key not in present
                 and (finding.rule == "no-majority" or finding.member not in silent)
             ]
         # A flood that continues under another prefix is a different finding. Do not show the
@@ -193,28 +202,3 @@ class Course:
         ]
         self._known, self._looked = present, now
         return [*found, *self._ended]
-
-
-def _identity(finding: pb.Finding) -> tuple[object, ...]:
-    """Return the parts of a finding that stay the same while the problem lasts."""
-    what = (finding.rule, finding.member, finding.column)
-    return *what, finding.user, finding.address, finding.prefix
-
-
-def _ended(finding: pb.Finding, now: int) -> pb.Finding:
-    names = {"member": finding.member, "address": finding.address or finding.user}
-    text = AFTER[finding.rule]
-    if any(f"{{{field}}}" in text and not name for field, name in names.items()):
-        text = _AFTER_ALL.get(finding.rule, f"Resolved: {finding.fault}")
-    else:
-        text = text.format_map(names)
-    return pb.Finding(
-        rule=finding.rule,
-        severity=pb.SOUND,
-        fault=text,
-        ended=now,
-        member=finding.member,
-        user=finding.user,
-        address=finding.address,
-        prefix=finding.prefix,
-    )

@@ -27,11 +27,13 @@ from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember
 from kvorum.sidecar.insight.known import Known
 from kvorum.sidecar.insight.others import OF_ETCD, Others
+from kvorum.sidecar.insight.rules.validation import validate, validated_launch
 
 FILE_NAME: Final = "launches"
 """The file in the directory ``member``. It contains a ``MembersResponse``, and can be deleted."""
 MAX_KEPT: Final = 32
 """How many members are remembered, including removed ones, which may join again."""
+MAX_FILE_BYTES: Final = 1 << 20
 _FIRST_PROCESSES: Final = 10
 """In a container with an init process, the member has a process ID below this."""
 
@@ -133,11 +135,21 @@ def _text(path: str) -> str:
 
 
 def read_launches(member_dir: str) -> list[pb.MemberReport]:
-    """Return what a member has stored, its own report last. A damaged file counts as empty."""
+    """Return what a member has stored, its own report last. A damaged file counts as empty.
+
+    Only that last report has a command, and only if this user or root owns the file. Anybody else
+    could use it to run a program as this user.
+    """
     try:
-        return list(pb.MembersResponse.FromString(Path(member_dir, FILE_NAME).read_bytes()).members)
+        # The path may come from the network, and opening a named pipe would block.
+        with open(os.open(Path(member_dir, FILE_NAME), os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+            reports = list(pb.MembersResponse.FromString(file.read(MAX_FILE_BYTES) or b"").members)
+            is_trusted = os.fstat(file.fileno()).st_uid in (0, os.geteuid())
     except (OSError, DecodeError):
         return []
+    for report in reports[:-1] if is_trusted else reports:
+        validate(report)
+    return reports
 
 
 class Launches:
@@ -202,6 +214,8 @@ class Launches:
 
     def note(self, member: ClusterMember, launch: pb.Launch) -> None:
         """Remember what a member has just reported."""
+        if launch.ByteSize():
+            launch = validated_launch(launch, member.name or launch.member)
         if self.of(member) == launch:
             return
         self._news.set()

@@ -20,6 +20,7 @@ from kvorum.sidecar.insight.others import OF_ETCD, PATIENCE, Heard
 from kvorum.sidecar.insight.questions import Question
 from kvorum.sidecar.insight.rules.advice import NEVER_STARTED
 from kvorum.sidecar.insight.rules.scene import settled
+from kvorum.sidecar.insight.rules.validation import validate
 from kvorum.sidecar.insight.traffic_past import quantile
 from kvorum.version import ETCD_VERSION, VERSION
 
@@ -97,6 +98,7 @@ class MembersQuestion(Question):
         report.peer_urls.extend(me.peer_urls)
         if self.insight.launches.own is not None:
             report.launch.CopyFrom(self.insight.launches.own)
+            report.launch.ClearField("command")
         report.integrity.MergeFromString(status.integrity)
         report.compacted = max(0, status.compacted)
         report.state, report.learner = _state(status, me), me.is_learner
@@ -179,7 +181,7 @@ class MembersQuestion(Question):
         )
         probed = probe.result()
         if heard.answer is not None and heard.answer.members:
-            report: pb.MemberReport = heard.answer.members[0]
+            report = _as_report_of(other, heard.answer.members[0])
             self.insight.launches.note(other, report.launch)
             report.clock_offset = _least_offset(report.clock_offset, heard.seconds)
         else:
@@ -247,6 +249,13 @@ def _compare(reports: list[pb.MemberReport], status: Status) -> None:
         has = report.applied or status.matches.get(MemberID(report.id))
         if has:
             report.behind = max(0, committed - has)
+
+
+def _as_report_of(member: ClusterMember, report: pb.MemberReport) -> pb.MemberReport:
+    """Validate a report. Who has sent it is known from the member list, whatever it claims."""
+    report.id, report.name = member.id, member.name or f"{member.id:x}"
+    report.client_urls[:], report.peer_urls[:] = member.client_urls, member.peer_urls
+    return validate(report)
 
 
 def _state(status: Status, me: ClusterMember) -> pb.MemberReport.State.ValueType:

@@ -3,6 +3,9 @@
 Kvorum members diagnose their cluster themselves, even without a majority. But each of them only
 knows the members that it reaches, so their diagnoses are combined. For etcd members, or if no
 member responds, the same rules are applied to what is visible from outside.
+
+Anybody may be answering on a member's port. So only the facts in a diagnosis are used, and all text
+and commands are created here.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final, NamedTuple
@@ -31,6 +34,7 @@ from kvorum.commands.tools.options import Invocation
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.diagnosis import diagnose, revised
 from kvorum.sidecar.insight.rules.scene import Scene, Writability, settled
+from kvorum.sidecar.insight.rules.validation import validate
 
 UNKNOWN: Final = 3
 """The exit code if there is no verdict."""
@@ -84,7 +88,16 @@ class Opinion(NamedTuple):
 
 
 def _scene_of(found: pb.DiagnoseResponse) -> Scene:
-    return Scene(found.members, max((member.last_heard for member in found.members), default=0))
+    evidence = found.evidence
+    now = evidence.now or max((member.last_heard for member in found.members), default=0)
+    return Scene(
+        found.members,
+        now,
+        evidence.revision,
+        evidence.traffic if evidence.HasField("traffic") else None,
+        evidence.usual if evidence.HasField("usual") else None,
+        evidence.space if evidence.HasField("space") else None,
+    )
 
 
 class Consultation:
@@ -116,7 +129,7 @@ class Consultation:
         for name in dict.fromkeys(endpoints):
             at = connection.at(name)
             self._asked.add(str(at.url))
-            request = pb.DiagnoseRequest()
+            request = pb.DiagnoseRequest(evidence=True)
             self._start(name, partial(ask_member, self._call, connection, DIAGNOSE, request, at=at))
 
     def _start(self, name: str, ask: Callable[[], pb.DiagnoseResponse]) -> None:
@@ -142,6 +155,8 @@ class Consultation:
             elif isinstance(result, Exception):
                 raise result
             else:
+                for report in result.members:
+                    validate(report)
                 self._heard(Opinion(name, result, time.monotonic()))
 
     def _is_complete(self, opinion: Opinion) -> bool:
@@ -207,9 +222,7 @@ def diagnosis(call: Invocation) -> pb.DiagnoseResponse:
     errors = consultation.errors
     has_etcd = any(error.code == UNKNOWN_METHOD for error in errors.values())
     if consultation.opinions:
-        found = combined(_of_one_cluster(consultation.opinions, consultation.known))
-        if add_launches(found.members, os.environ):
-            found = revised(found, _scene_of(found))
+        found = combined(_of_one_cluster(consultation.opinions, consultation.known), os.environ)
         if not has_etcd and all(one.endpoint == _OUTSIDE for one in consultation.opinions):
             found.findings.append(_INCOMPLETE)
         return found
@@ -229,8 +242,9 @@ def _of_one_cluster(opinions: list[Opinion], known: list[str]) -> list[Opinion]:
     return [one for one in opinions if any(member.id in ids for member in one.found.members)]
 
 
-def combined(opinions: list[Opinion]) -> pb.DiagnoseResponse:
-    """Return the best diagnosis, revised with the reports that only other diagnoses contain."""
+def combined(opinions: list[Opinion], environ: Mapping[str, str]) -> pb.DiagnoseResponse:
+    """Return the best diagnosis, revised with the reports that only other diagnoses contain, and
+    with the files on this machine."""
     best = max(opinions, key=lambda opinion: opinion.rank)
     reports = {member.id: member for member in best.found.members}
     missing = {member.id for member in best.unheard}
@@ -245,9 +259,11 @@ def combined(opinions: list[Opinion]) -> pb.DiagnoseResponse:
                 if abs(report.clock_offset) < WRONG_CLOCK or other.endpoint == _OUTSIDE:
                     report.ClearField("clock_offset")
                 reports[report.id] = report
-    if len(missing) == len(best.unheard):
-        return best.found
-    return revised(best.found, Scene(settled(list(reports.values())), best.scene.now))
+    members = list(reports.values())
+    if len(missing) < len(best.unheard):
+        settled(members)
+    add_launches(members, environ)
+    return revised(best.found, best.scene._replace(members=members))
 
 
 def nobody(errors: dict[str, Error]) -> Scene:

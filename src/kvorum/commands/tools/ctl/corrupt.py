@@ -7,6 +7,7 @@ join again.
 
 from __future__ import annotations
 
+import os
 import time
 from collections import Counter
 from contextlib import suppress
@@ -20,6 +21,7 @@ from kvorum.client.methods import ALARM, HASH_KV, MEMBER_REMOVE
 from kvorum.commands.tools.ctl.connection import Connection
 from kvorum.commands.tools.ctl.endpoints import ask_all
 from kvorum.commands.tools.ctl.insights import MEMBERS
+from kvorum.commands.tools.ctl.local import add_launches
 from kvorum.commands.tools.ctl.show import write
 from kvorum.commands.tools.errors import Failure
 from kvorum.commands.tools.options import Invocation
@@ -28,6 +30,7 @@ from kvorum.common import errors
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import insightpb
 from kvorum.sidecar.insight.rules import advice
+from kvorum.sidecar.insight.rules.validation import validate
 
 Hashes = dict[str, tuple[int, int]]
 """By member name: the hash of its keys, and the revision of its last compaction."""
@@ -155,7 +158,9 @@ def reported(
         for name in connection.endpoints:
             with suppress(Error):  # etcd does not have this method
                 request = insightpb.MembersRequest()
-                reports = list(connection.ask(MEMBERS, request, at=connection.at(name)).members)
+                response = connection.ask(MEMBERS, request, at=connection.at(name))
+                reports = list(map(validate, response.members))
+                add_launches(reports, os.environ)
                 report = next((one for one in reports if one.id == new), None)
                 if report is not None and report.launch.data_dir:
                     return report, reports

@@ -26,19 +26,22 @@ def _data_dirs(environ: Mapping[str, str]) -> list[str]:
     return list(filter(None, (OF_ETCD, home.folder, home.data, environ.get("ETCD_DATA_DIR"))))
 
 
-def add_launches(members: Iterable[pb.MemberReport], environ: Mapping[str, str]) -> bool:
-    """Complete the launches of members that are not responding, and return whether any has changed.
-    Without a majority, members cannot verify that a user is root, so they hide parts of them."""
+def add_launches(members: Iterable[pb.MemberReport], environ: Mapping[str, str]) -> None:
+    """Complete the members' launches. Only a member's own file has the command that starts it. And
+    without a majority, members cannot verify that a user is root, so they hide other parts, too."""
     stored = {
         one.id: one.launch
         for data_dir in _data_dirs(environ)
         for one in read_launches(os.path.join(data_dir, "member"))
     }
-    lacking = [one for one in members if one.silence and not one.launch.data_dir]
-    known = [one for one in lacking if one.id in stored]
-    for member in known:
-        member.launch.CopyFrom(stored[member.id])
-    return bool(known)
+    for member in members:
+        if member.silence and not member.launch.data_dir and member.id in stored:
+            member.launch.CopyFrom(stored[member.id])
+        if member.launch.data_dir and not member.launch.command:
+            for own in read_launches(os.path.join(member.launch.data_dir, "member"))[-1:]:
+                # A member that joins again keeps its URLs, but gets a new ID.
+                if own.id == member.id or not {*own.peer_urls}.isdisjoint(member.peer_urls):
+                    member.launch.CopyFrom(own.launch)
 
 
 def recognize(members: Sequence[pb.MemberReport], environ: Mapping[str, str]) -> None:

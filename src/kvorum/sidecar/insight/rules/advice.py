@@ -2,12 +2,13 @@
 
 A suggested command must work when it is pasted. If none is known to work, these functions return an
 empty string, and the finding says in words what to do. Other members supply the parts of a command,
-so every part is quoted.
+so they must have passed `validation`, and every part is quoted.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from os.path import dirname
 from shlex import join, quote
 from typing import Final
 
@@ -51,7 +52,10 @@ def start(launch: pb.Launch) -> str:
         return _kubectl(launch, "logs", "--previous", "--tail=20", launch.name)
     if launch.by in _TOOLS:
         return f"{_TOOLS[launch.by]} start {quote(launch.name)}"
-    return launch.command
+    if launch.command or not (launch.by == pb.Launch.TERMINAL and launch.has_tokens):
+        return launch.command
+    home = dirname(launch.data_dir)
+    return join(["kvorum", "up", "--data-dir", home]) if home else ""
 
 
 def revive(launch: pb.Launch) -> str:
@@ -64,7 +68,7 @@ def revive(launch: pb.Launch) -> str:
         return ""
     # This undoes Ctrl-Z. Unlike other signals, it is harmless if another process has the ID by now.
     resume = f"kill -CONT {launch.pid}"
-    return f"{resume} || ({launch.command})" if launch.command else resume
+    return f"{resume} || ({command})" if (command := start(launch)) else resume
 
 
 def resuming(command: str) -> str:
@@ -116,6 +120,8 @@ def explain(silent: pb.MemberReport, members: Sequence[pb.MemberReport]) -> str:
     if _is_rejected(silent):
         return " Check its certificate, and the clocks of the machines."
     start_it = resuming(command) if command else " Start it in the same way as before."
+    if silent.launch.by == pb.Launch.TERMINAL and not start(silent.launch):
+        start_it += " On its machine, `kvorumctl doctor` may know the command that starts it."
     voters = [one for one in members if not one.learner]
     # A machine that refuses connections still exists, and only a majority can remove a member.
     if "refused" in silent.silence or 2 * sum(not one.silence for one in voters) <= len(voters):

@@ -64,8 +64,8 @@ RULES: Final = (
 """Findings of equal severity are shown in this order."""
 
 AFTER: Final = {rule.name: rule.after for rule in RULES}
-_REACH: Final = ("no-majority", "no-leader", "not-yet-valid", "cut-off", "link", "silent")
-"""The rules whose findings can turn out to be wrong when another member reports."""
+_AFTER_ALL: Final = {"slow-disk": "The disks are fast again."}
+"""The texts for resolved findings that were about all members, and so name none."""
 
 
 def diagnose(scene: Scene) -> pb.DiagnoseResponse:
@@ -88,19 +88,45 @@ def diagnose(scene: Scene) -> pb.DiagnoseResponse:
 
 
 def revised(earlier: pb.DiagnoseResponse, scene: Scene) -> pb.DiagnoseResponse:
-    """Return a diagnosis with more members' reports than an ``earlier`` one. The scene has no
-    statistics, so the earlier findings are kept, except those about who reaches whom."""
-    new = diagnose(scene)
-    kept = [one for one in earlier.findings if one.rule not in _REACH and not one.ended]
-    known = {(one.rule, one.member) for one in kept}
-    added = [one for one in new.findings if (one.rule, one.member) not in known]
-    return pb.DiagnoseResponse(
-        header=earlier.header,
-        facts=[*new.facts[: pb.Fact.SPACE], *earlier.facts[pb.Fact.SPACE :]],
-        findings=sorted((*added, *kept), key=lambda one: -one.severity),
-        next=earlier.next,
-        checks=new.checks,
-        members=scene.members,
+    """Apply all rules to a scene, and add what only a member's ``earlier`` diagnosis knows: since
+    when a problem exists, and which ones have just been resolved. None of its text is used."""
+    found = diagnose(scene)
+    found.header.CopyFrom(earlier.header)
+    started = {identity(one): one.since for one in earlier.findings if one.HasField("since")}
+    for finding in found.findings:
+        if identity(finding) in started:
+            finding.since = started[identity(finding)]
+    current = {(one.rule, one.member) for one in found.findings}
+    for one in earlier.findings:
+        if one.HasField("ended") and one.rule in AFTER and (one.rule, one.member) not in current:
+            named = pb.Finding(rule=one.rule, member=one.member, user=one.user, address=one.address)
+            found.findings.append(resolved(named, one.ended))
+    return found
+
+
+def identity(finding: pb.Finding) -> tuple[object, ...]:
+    """Return the parts of a finding that stay the same while the problem lasts."""
+    what = (finding.rule, finding.member, finding.column)
+    return *what, finding.user, finding.address, finding.prefix
+
+
+def resolved(finding: pb.Finding, now: int) -> pb.Finding:
+    """Return the finding that reports the end of a problem at the time ``now``."""
+    names = {"member": finding.member, "address": finding.address or finding.user}
+    text = AFTER[finding.rule]
+    if any(f"{{{field}}}" in text and not name for field, name in names.items()):
+        text = _AFTER_ALL.get(finding.rule, f"Resolved: {finding.fault or finding.rule}")
+    else:
+        text = text.format_map(names)
+    return pb.Finding(
+        rule=finding.rule,
+        severity=pb.SOUND,
+        fault=text,
+        ended=now,
+        member=finding.member,
+        user=finding.user,
+        address=finding.address,
+        prefix=finding.prefix,
     )
 
 
