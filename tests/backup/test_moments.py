@@ -13,6 +13,7 @@ from backup.histories import BEGAN, History
 from backup.kept import Kept
 from support.seeds import fresh_seed
 
+from kvorum.sidecar.backup import listing
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.errors import BackupError, NotCovered
 from kvorum.sidecar.backup.moment import read_moment
@@ -164,6 +165,20 @@ def test_two_clusters_in_one_place(kept: Kept) -> None:
         kept.state()
     listed = asyncio.run(kept.listed(0xC2))
     assert {backup.cluster for backup in listed} == {0xC2}
+
+
+@pytest.mark.parametrize("limit", [10, 1000])
+def test_folders_cannot_hide_a_cluster(
+    kept: Kept, limit: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A forger fills the search with its own cluster and empty ones, which all sort first."""
+    monkeypatch.setattr(listing, "MAX_CLUSTERS", limit)
+    kept.save(History(7))
+    kept.save(History(8, cluster=1))
+    for number in range(2, 62):
+        (kept.folder / f"{number:016x}").mkdir()
+    with pytest.raises(BackupError, match="several clusters"):
+        kept.state()
 
 
 def test_a_restored_cluster_writes_its_revisions_again(kept: Kept) -> None:

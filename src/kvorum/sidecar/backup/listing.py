@@ -17,9 +17,10 @@ MAX_UNSIGNED: Final = 1_000_000
 """Maximum number of unsigned backups to list, at about 500 bytes of memory each. Anyone with write
 access to the archive can add more."""
 _SHOWN: Final = 5
-"""Number of clusters to name in an error. At most `_MAX_CLUSTERS` are searched for signed
-backups."""
-_MAX_CLUSTERS: Final = 50
+"""Number of clusters to name in an error."""
+MAX_CLUSTERS: Final = 1000
+"""Maximum number of clusters to search for signed backups. With more, none is chosen, because one
+that was not searched may be the right one."""
 
 
 class Listing:
@@ -103,10 +104,11 @@ async def _only_cluster(archive: Archive) -> int:
     """Return the id of the archive's only cluster, or 0 if the archive is empty. If there are
     several, return the only one with signed backups."""
     found = await archive.clusters()
-    if len(found) > 1:
-        found = [one for one in found[:_MAX_CLUSTERS] if await _has_keys(archive, one)] or found
+    if 1 < len(found) <= MAX_CLUSTERS:
+        found = [one for one in found if await _has_keys(archive, one)] or found
     if len(found) > 1:
         names = ", ".join(f"{one:x}" for one in found[:_SHOWN])
+        names += f", and {len(found) - _SHOWN} more" if len(found) > _SHOWN else ""
         raise BackupError(
             f"this archive has backups of several clusters: {names}. Choose one with --cluster-id"
         )
