@@ -12,6 +12,7 @@ import random
 import shutil
 import signal
 import socket
+import string
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -106,8 +107,9 @@ def test_a_spare_replaces_a_killed_copy(writer: MakeWriter) -> None:
 
 def test_arguments_that_cannot_work(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
-    with pytest.raises(ValueError, match="at least 20 random characters"):
-        embed.join("a, b, c", secret="hunter2", data_dir=tmp_path).__enter__()
+    for secret in ("hunter2", "a" * 20, "password" * 4, "1234567890" * 3, string.ascii_letters):
+        with pytest.raises(ValueError, match="at least 20 random characters"):
+            embed.join("a, b, c", secret=secret, data_dir=tmp_path).__enter__()
     with pytest.raises(Refused, match="data_dir must be empty at the first start"):
         embed.join("a, b, c", secret=SECRET, data_dir=tmp_path).__enter__()
 

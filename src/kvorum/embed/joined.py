@@ -17,6 +17,7 @@ import threading
 from collections.abc import AsyncIterator, Iterable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import asynccontextmanager, contextmanager, suppress
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvorum.client.arguments import seconds, text
@@ -33,6 +34,8 @@ C = TypeVar("C", "Client[bytes]", "AsyncClient[bytes]")
 
 SHORTEST_SECRET: Final = 20
 """In bytes. Anyone who can connect to a copy can test guesses of the secret offline."""
+FEWEST_SECRET_BITS: Final = 40
+"""The estimate for 20 random hex digits is about 60."""
 _PAUSES: Final = (0.1, 1.0, 2.0, 5.0, 10.0)
 """Seconds before each restart of a process that keeps failing. The last value is repeated."""
 _CONNECT_SECONDS: Final = 1.0
@@ -130,6 +133,13 @@ async def join_async(
             keeper.kill()
 
 
+def _estimate_bits(secret: bytes) -> float:
+    """Estimate the entropy of a secret. Characters that repeat an earlier pair, or continue a
+    sequence such as ``abc``, add none. This cannot recognize words, or a secret that is public."""
+    pairs = {pair for pair in pairwise(secret) if abs(pair[1] - pair[0]) > 1}
+    return len(pairs) * math.log2(len(set(secret)))
+
+
 def _orders(
     copies: str | Iterable[str],
     secret: str | bytes,
@@ -145,7 +155,7 @@ def _orders(
         raise TypeError(f"secret must be text or bytes, not {type(secret).__name__}")
     # A secret from a file often ends with a line break, and the same one from a variable does not.
     raw = os.fsencode(secret).strip()
-    if len(raw) < SHORTEST_SECRET:
+    if len(raw) < SHORTEST_SECRET or _estimate_bits(raw) < FEWEST_SECRET_BITS:
         raise ValueError(
             f"secret must have at least {SHORTEST_SECRET} random characters; generate one with:"
             " python -c 'import secrets; print(secrets.token_urlsafe())'"

@@ -3,6 +3,7 @@ present a certificate of the cluster's CA, which proves that they know the secre
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import socket
@@ -12,7 +13,8 @@ import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, cast
 
 from kvorum.commands.copies.addresses import MOST_COPIES, PORTS, place_of, url_of
 from kvorum.commands.copies.agreement import Charter, CopyStage, CopyState, Greeting, Greetings
@@ -20,17 +22,24 @@ from kvorum.commands.up.authority import issue
 from kvorum.commands.up.certificates import authority_of
 from kvorum.commands.up.errors import Trouble
 from kvorum.commands.up.home import Home, write
+from kvorum.common.net.accepting import BACKLOG, has_spare_files
+from kvorum.common.net.credentials import Credentials
+from kvorum.common.net.tls.acceptor import Acceptor
+from kvorum.common.net.tls.rules import BadCredentials, Rules
 
 _SECONDS: Final = 1.0
 """How long each step of an exchange may take."""
 _MOST_BYTES: Final = 1 << 16
 """The maximum length of a greeting. A charter for `MOST_COPIES` long host names has 25 KB."""
-_MOST_CALLERS: Final = 32
-"""How many connections are served at once. Anyone can open them, and each needs a thread."""
+_SPARE_FILES: Final = 200
+"""File descriptors that callers must leave for the member, which runs in the same process."""
+_SERVER_NAME: Final = "localhost"
+"""The name in every copy's certificate. The greeting contains the address."""
 _RECENT: Final = 3.0
 """How long a spare counts as running after its last call, in seconds. It calls every second."""
 _CERTIFICATE_USE: Final = 86400.0
 """Seconds after which a new certificate is issued, long before the old one expires."""
+_RENEWAL_CHECK: Final = 1.0
 
 
 class Greeter:
@@ -41,14 +50,16 @@ class Greeter:
         self._home = home
         self._own = own
         self._lock = threading.Lock()
-        self._contexts: tuple[ssl.SSLContext, ssl.SSLContext] | None = None
-        self._issued = 0.0
+        path = os.path.join(os.path.dirname(home.certificate), "greeting.pem")
+        self._rules = Rules(path, path, home.authority, min_version="TLS1.3")
+        self._issue()
+        self._calling = Credentials(self._rules)
+        self._answering = Credentials(self._rules, accepting=True)
         self._spares: dict[str, float] = {}
         """When each spare of this cluster last called."""
         self._pool = ThreadPoolExecutor(MOST_COPIES, "greet")
-        self._callers = threading.Semaphore(_MOST_CALLERS)
-        listener = _listen(own().address)
-        threading.Thread(target=self._accept, args=(listener,), name="greet", daemon=True).start()
+        serving = self._serve(_listen(own().address))
+        threading.Thread(target=asyncio.run, args=(serving,), name="greet", daemon=True).start()
 
     def greet(self, addresses: Iterable[str]) -> Greetings:
         """Exchange greetings with these copies, all at once."""
@@ -67,33 +78,33 @@ class Greeter:
         try:
             with (
                 socket.create_connection((url.host, url.port + PORTS - 1), _SECONDS) as plain,
-                self._tls()[0].wrap_socket(plain) as line,
+                self._calling.context.wrap_socket(plain, server_hostname=_SERVER_NAME) as line,
+                line.makefile("rb") as file,
             ):
-                self._send(line)
-                other = _receive(line)
+                line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                line.sendall(self._encode())
+                other = _parse(file.readline(_MOST_BYTES))
         except ssl.SSLCertVerificationError as error:
             return f"has a different secret, or a wrong clock ({error.verify_message})"
         except (OSError, ValueError):
             return f"is not responding on port {url.port + PORTS - 1}"
         return other if other.address == address else f"calls itself {other.address}"
 
-    def _accept(self, listener: socket.socket) -> None:
+    async def _serve(self, listener: socket.socket) -> None:
+        """Answer greetings. A connection costs next to nothing until it has shown a certificate."""
+        acceptor = Acceptor(self._answering, "greeting")
+        protocols = acceptor.accept(
+            lambda: _Answer(self._answer), partial(has_spare_files, spare=_SPARE_FILES)
+        )
+        await asyncio.get_running_loop().create_server(protocols, sock=listener, backlog=BACKLOG)
         while True:
-            self._callers.acquire()
-            try:
-                plain, _ = listener.accept()
-                threading.Thread(target=self._answer, args=(plain,), daemon=True).start()
-            except (OSError, RuntimeError):  # out of file descriptors or threads
-                self._callers.release()
-                time.sleep(_SECONDS)
+            await asyncio.sleep(_RENEWAL_CHECK)
+            with suppress(OSError, BadCredentials):  # the old certificate is valid for long
+                self._renew()
 
-    def _answer(self, plain: socket.socket) -> None:
-        with suppress(OSError, ValueError), plain:
-            plain.settimeout(_SECONDS)
-            with self._tls()[1].wrap_socket(plain, server_side=True) as line:
-                self._note(_receive(line))
-                self._send(line)
-        self._callers.release()
+    def _answer(self, line: bytes) -> bytes:
+        self._note(_parse(line))
+        return self._encode()
 
     def _note(self, caller: Greeting) -> None:
         self.spares()  # forget those that have stopped
@@ -103,30 +114,39 @@ class Greeter:
             if is_ours and caller.state.stage is CopyStage.SPARE and has_room:
                 self._spares[caller.address] = time.monotonic()
 
-    def _send(self, line: ssl.SSLSocket) -> None:
+    def _encode(self) -> bytes:
         own = self._own()
-        line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        text = json.dumps(own._asdict() | {"state": state_to_json(own.state)})
-        line.sendall(f"{text}\n".encode())
+        return f"{json.dumps(own._asdict() | {'state': state_to_json(own.state)})}\n".encode()
 
-    def _tls(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-        """Return the contexts for calling and for answering."""
-        with self._lock:
-            if self._contexts is None or abs(time.time() - self._issued) > _CERTIFICATE_USE:
-                path = os.path.join(os.path.dirname(self._home.certificate), "greeting.pem")
-                write(path, issue(authority_of(self._home), self._own().state.name, ["localhost"]))
-                pair = (
-                    ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
-                    ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
-                )
-                for context in pair:
-                    context.minimum_version = ssl.TLSVersion.TLSv1_3
-                    context.check_hostname = False  # the greeting contains the address
-                    context.verify_mode = ssl.CERT_REQUIRED
-                    context.load_verify_locations(self._home.authority)
-                    context.load_cert_chain(path)
-                self._contexts, self._issued = pair, time.time()
-            return self._contexts
+    def _issue(self) -> None:
+        authority, name = authority_of(self._home), self._own().state.name
+        write(self._rules.cert_file, issue(authority, name, [_SERVER_NAME]))
+        self._issued = time.time()
+
+    def _renew(self) -> None:
+        if abs(time.time() - self._issued) > _CERTIFICATE_USE:
+            self._issue()
+        self._calling.look()
+        self._answering.look()
+
+
+class _Answer(asyncio.Protocol):
+    """Responds to one greeting, from a caller that has shown a certificate."""
+
+    def __init__(self, answer: Callable[[bytes], bytes]) -> None:
+        self._answer = answer
+        self._received = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        asyncio.get_running_loop().call_later(2 * _SECONDS, self._transport.abort)
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        if b"\n" in data or len(self._received) > _MOST_BYTES:
+            with suppress(ValueError):
+                self._transport.write(self._answer(self._received))
+            self._transport.close()
 
 
 def _listen(address: str) -> socket.socket:
@@ -145,10 +165,9 @@ def _listen(address: str) -> socket.socket:
         ) from None
 
 
-def _receive(line: ssl.SSLSocket) -> Greeting:
-    """Read a greeting. Fields of later releases are ignored. Raises OSError, ValueError."""
-    with line.makefile("rb") as file:
-        found = json.loads(file.readline(_MOST_BYTES))
+def _parse(line: bytes) -> Greeting:
+    """Parse a greeting. Fields of later releases are ignored. Raises ValueError."""
+    found = json.loads(line)
     try:
         known = Greeting(**{name: found[name] for name in Greeting._fields if name in found})
         return known._replace(state=state_from_json(found["state"]), view=tuple(known.view))

@@ -16,8 +16,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.common.h2.server import GrpcServer
-from kvorum.common.h2.server.server import BACKLOG
 from kvorum.common.log import get_logger
+from kvorum.common.net.accepting import BACKLOG
 from kvorum.common.net.keepalive import keep_alive
 from kvorum.common.net.urls import URL, to_look_up
 from kvorum.member.server.errors import CannotListen

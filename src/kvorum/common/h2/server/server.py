@@ -4,13 +4,11 @@ itself."""
 from __future__ import annotations
 
 import asyncio
-import resource
 import socket as sockets
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from math import inf
 from time import perf_counter
 from typing import Final, cast
 
@@ -34,7 +32,7 @@ from kvorum.common.h2.server.method import Method
 from kvorum.common.h2.server.responder import Responder
 from kvorum.common.h2.server.service import Service
 from kvorum.common.log import get_logger
-from kvorum.common.net.accepting import Accept
+from kvorum.common.net.accepting import BACKLOG, Accept, has_spare_files
 from kvorum.common.net.leaving import has_left
 
 _SWEEP: Final = 1.0  # seconds between checks of all connections' timeouts
@@ -49,8 +47,6 @@ _ACCEPTS: Final = 8
 """Number of connections to accept per turn and address. uvloop accepts one for each listening
 socket, so there are several copies of each socket. Otherwise, new connections could wait for
 seconds while many clients keep the event loop busy."""
-BACKLOG: Final = 1024
-"""Maximum number of connections that may wait to be accepted on each socket."""
 # Seconds that a peer has to read the last bytes before its connection is closed, as in grpc-go.
 _LINGER: Final = 1.0
 
@@ -353,14 +349,6 @@ def _address(name: object) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _end_of_files(spare: int) -> float:
-    """Return the lowest file descriptor that connections must not use. The system always assigns
-    the lowest free one, so this limits the connections of all listeners together, and leaves
-    descriptors for new segments of the log."""
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    return inf if most == resource.RLIM_INFINITY else most - min(spare, most // 2)
-
-
 class GrpcServer:
     """Serves gRPC methods, and plain HTTP on the same ports.
 
@@ -420,7 +408,6 @@ class GrpcServer:
         self._armed = False
         self._sweeper: asyncio.TimerHandle | None = None
         self._emptied = asyncio.Event()
-        self._end_of_files = _end_of_files(self.limits.spare_files)
         self._turned_away = 0
 
     def message_bytes(self) -> tuple[int, int]:
@@ -546,7 +533,7 @@ class GrpcServer:
     def has_room(self, transport: asyncio.BaseTransport) -> bool:
         """Whether a new connection can be accepted, which requires that enough file descriptors are
         left for the log. Rejected connections are counted, to be logged."""
-        if transport.get_extra_info("socket").fileno() < self._end_of_files:
+        if has_spare_files(transport, self.limits.spare_files):
             return True
         self._turned_away += 1
         return False
