@@ -49,6 +49,7 @@ class SimHttp(HttpClient):
         assert isinstance(body, bytes), "streamed requests are not simulated"
         plain, query = split_target(path)
         named = [(name.lower(), value) for name, value in headers.items()]
+        named.append(("host", url.partition("://")[2]))
         request = HttpRequest(method, plain, query, named, body, "1.1")
         answer: asyncio.Future[HttpReply] = self._process.loop.create_future()
         world, network = self._network.world, self._network

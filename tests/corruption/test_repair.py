@@ -262,7 +262,7 @@ def test_a_database_is_closed_if_its_receiver_leaves(members: MemberFactory, kvo
     idle = readers()
     with create_connection(("127.0.0.1", member.peer_port)) as receiver:
         receiver.sendall(
-            b"GET /kvorum/database HTTP/1.1\r\nHost: a\r\nX-Etcd-Cluster-ID: %x\r\n\r\n"
+            b"GET /kvorum/database HTTP/1.1\r\nHost: localhost\r\nX-Etcd-Cluster-ID: %x\r\n\r\n"
             % found.header.cluster_id
         )
         assert receiver.recv(100).startswith(b"HTTP/1.1 200")

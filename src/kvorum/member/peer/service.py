@@ -53,6 +53,9 @@ _STREAMS: Final = "/raft/stream/"
 _SNAPSHOT: Final = "/raft/snapshot"
 _UPLOADS: Final = (_SNAPSHOT, IMAGE_PATH, INDEX_PATH)
 _PROBING: Final = "/raft/probing"
+_BROWSER_HEADERS: Final = frozenset(("origin", "referer", "accept-language", "sec-fetch-mode"))
+"""Browsers send at least one of these, whatever a page does, and members send none. Otherwise, a
+page could use DNS rebinding to propose entries, or to read those that a leader sends."""
 
 
 def wants_body_stream(request: HttpRequest) -> bool:
@@ -97,6 +100,8 @@ class PeerService:
 
     def handle(self, request: HttpRequest) -> HttpResult:
         """Handle any request on the peer port."""
+        if any(name in _BROWSER_HEADERS for name, _ in request.headers):
+            return text_response(403, "the peer port is for other members, not for browsers")
         handler = self._routes.get(request.path) or self._above(request.path)
         return not_found() if handler is None else handler(request)
 

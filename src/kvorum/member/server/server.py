@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -25,7 +26,7 @@ from kvorum.member.server import assembly
 from kvorum.member.server.assembly import Surroundings
 from kvorum.member.server.booted import Booted
 from kvorum.member.server.cluster.firstticks import skip_first_ticks
-from kvorum.member.server.cluster.peer_hashes import for_members
+from kvorum.member.server.cluster.own_paths import for_members
 from kvorum.member.server.cluster.peer_routes import PeerRoutes
 from kvorum.member.server.errors import StartError
 from kvorum.member.server.parts import ServerParts
@@ -280,12 +281,13 @@ class Server:
             storage_version=cluster_work.storage_version,
             check_root=self.users.callers.check_root,
         )
-        own_routes = {**self.repair.peer_routes(), LAST_WORDS_PATH: self.peers.departures.answer}
-        return {
-            **served.by_path(),
+        own_routes = {
+            **self.repair.peer_routes(),
             **self.insight.peer_routes(),
-            **{path: for_members(self.state.cluster, one) for path, one in own_routes.items()},
+            LAST_WORDS_PATH: self.peers.departures.answer,
         }
+        guarded = partial(for_members, self.config, self.state.cluster)
+        return served.by_path() | {path: guarded(one) for path, one in own_routes.items()}
 
     # Periodic work
 

@@ -10,10 +10,8 @@ from typing import Any, Final, NamedTuple
 from kvorum.common import errors
 from kvorum.common.errors import EtcdError
 from kvorum.common.h2.server.http import (
-    HttpHandler,
     HttpRequest,
     HttpResponse,
-    HttpResult,
     text_response,
 )
 from kvorum.common.jsontext import parse_json
@@ -38,18 +36,6 @@ _MIN_INT64: Final = -(1 << 63)
 _MAX_INT64: Final = (1 << 63) - 1
 
 lg = get_logger()
-
-
-def for_members(cluster: RaftCluster, handler: HttpHandler) -> HttpHandler:
-    """Return a handler that refuses requests without the cluster's ID. Members send it, and web
-    pages cannot."""
-
-    def checked(request: HttpRequest) -> HttpResult:
-        if request.header(CLUSTER_ID.lower()) != f"{cluster.id:x}":
-            return text_response(412, MISMATCH)
-        return handler(request)
-
-    return checked
 
 
 class HashRoute:

@@ -8,10 +8,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from kvorum.common.failures import log_failure
-from kvorum.common.h2.server.http import HttpRequest, HttpResponse, ResponseWriter
+from kvorum.common.h2.server.http import HttpRequest, HttpResponse, ResponseWriter, text_response
 from kvorum.member.backend.image import FORMAT
 from kvorum.member.peer.handshake import IMAGES
 from kvorum.member.peer.interface import OutgoingSnapshot
@@ -24,6 +25,8 @@ LENGTH_BYTES: Final = 8
 """The size of the snapshot's length in bytes."""
 MAX_BACKLOG: Final = 4 << 20
 """Bytes that may wait for the receiver."""
+MAX_RECEIVERS: Final = 2
+"""How many members receive the database at the same time. Others try again later."""
 
 
 @dataclass(eq=False, repr=False)
@@ -31,23 +34,32 @@ class DatabaseServer:
     """``spawn`` starts a task that ends with the member."""
 
     host: PeerHost
-    spawn: Callable[[Coroutine[Any, Any, None]], Any]
+    spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
+    _receivers: int = 0
 
     def handle(self, request: HttpRequest) -> HttpResponse:
         """Handle a request of another member."""
-        image = request.header(IMAGES.lower()) == FORMAT
-        return HttpResponse(200, lambda writer: self.spawn(self._send(writer, image)) and None)
+        if self._receivers >= MAX_RECEIVERS:
+            return text_response(503, "other members are receiving the database")
+        return HttpResponse(200, partial(self._begin, request.header(IMAGES.lower()) == FORMAT))
 
-    async def _send(self, writer: ResponseWriter, image: bool) -> None:
-        changed, task = asyncio.Event(), asyncio.current_task()
-        assert task is not None
-        writer.on_writable = changed.set
+    def _begin(self, image: bool, writer: ResponseWriter) -> None:
+        self._receivers += 1
+        task = self.spawn(self._send(writer, image))
+        task.add_done_callback(self._end)
 
-        def stop() -> None:
+        def cancel() -> None:
             task.cancel()
 
         # As long as the file is open for a receiver, LMDB cannot reuse any pages.
-        writer.on_cancel = stop
+        writer.on_cancel = cancel
+
+    def _end(self, task: asyncio.Task[None]) -> None:
+        self._receivers -= 1
+
+    async def _send(self, writer: ResponseWriter, image: bool) -> None:
+        changed = asyncio.Event()
+        writer.on_writable = changed.set
         local = self.host.cluster.local
         asked = Message(MsgType.SNAP, local, local, snapshot=Snapshot())
         try:

@@ -21,6 +21,7 @@ from kvorum.common.types import LeaseID, MemberID
 from kvorum.member.ipc.connection import Function
 from kvorum.member.ipc.names import MAX_LABEL, MAX_PREFIX
 from kvorum.member.ipc.peers import reason
+from kvorum.member.peer.handshake import CLUSTER_ID
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.cluster.peer_hashes import PeerHashes
 from kvorum.member.server.consensus.awaited import RequestFailed, until_fresh
@@ -149,9 +150,13 @@ class Questions:
         """Send an HTTP request to another member: a POST if it has a body. Return the status and
         the body of its response. If there is none in so many ``seconds``, return the reason
         instead."""
+        method, headers = (
+            "POST" if body else "GET",
+            {CLUSTER_ID: f"{self.parts.state.cluster.id:x}"},
+        )
         try:
             reply = await self.http.request(
-                "POST" if body else "GET", url, path, body=body, timeout=seconds, max_body=MAX_REPLY
+                method, url, path, headers=headers, body=body, timeout=seconds, max_body=MAX_REPLY
             )
         except (OSError, ValueError) as error:
             return 0, b"", reason(error, seconds)

@@ -12,7 +12,13 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from kvorum.common.errors import EtcdError
-from kvorum.common.h2.server.http import HttpHandler, HttpRequest, HttpResponse, text_response
+from kvorum.common.h2.server.http import (
+    HttpHandler,
+    HttpRequest,
+    HttpResponse,
+    refuse_size,
+    text_response,
+)
 from kvorum.common.keyranges import ALL_KEYS, KeyRange, below
 from kvorum.common.types import Principal
 from kvorum.member.ipc.peers import PATH
@@ -26,6 +32,8 @@ AT_A_TIME: Final = 4
 response in memory."""
 MAX_WAITING: Final = 100
 """Maximum number of waiting requests per client."""
+MAX_PEER_REQUEST: Final = 1 << 20
+"""Maximum size of another member's request, in bytes."""
 
 _READ: Final[Mapping[str, Callable[[Any], KeyRange]]] = {
     "Tree": lambda request: below(request.prefix),
@@ -42,6 +50,8 @@ class SidecarRequests:
         self._sidecar = sidecar
         self._state = state
         self._places = Places(AT_A_TIME, MAX_WAITING)
+        # Separate, because a client's request holds its place while it waits for other members.
+        self._peer_places = Places(4 * AT_A_TIME, MAX_WAITING)
 
     async def answer(
         self, method: str, request: Message, principal: Principal, client: object
@@ -74,8 +84,11 @@ class SidecarRequests:
     async def _tell(self, request: HttpRequest) -> HttpResponse:
         if request.method != "POST":
             return text_response(405, "Method Not Allowed")
+        if len(request.body) > MAX_PEER_REQUEST:
+            return refuse_size(request)
         try:
-            return await self._page("tell", request.path.removeprefix(PATH), request.body)
+            async with self._peer_places.one_for(request.peer.rpartition(":")[0]):
+                return await self._page("tell", request.path.removeprefix(PATH), request.body)
         except EtcdError as error:
             return text_response(503, error.message)
 
