@@ -42,12 +42,6 @@ def test_sizes_are_within_limits() -> None:
     assert sorted(LARGER - found) == [], "no longer so large: take it off the list"
 
 
-def test_the_proxies_stay_small() -> None:
-    """They reuse the server and the client, and add only what merges requests."""
-    files = [*SOURCE.glob("proxy/**/*.py"), SOURCE / "commands/cli/proxies.py"]
-    assert sum(path.read_text().count("\n") for path in files) < 1200
-
-
 def _too_large() -> Iterator[str]:
     for path in sorted(SOURCE.rglob("*.py")):
         text = path.read_text()

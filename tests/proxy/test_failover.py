@@ -9,9 +9,19 @@ from itertools import count
 from time import monotonic
 
 import pytest
-from proxy.proxy_kit import WATCHERS, Caller, eventually, front, metric, proxy_for, three, watchers
+from proxy.proxy_kit import (
+    LEADER,
+    WATCHERS,
+    Caller,
+    eventually,
+    front,
+    metric,
+    proxy_for,
+    three,
+    watchers,
+)
 from support.loops import story, until
-from support.member import Member, MemberFactory
+from support.member import Member, MemberFactory, start_all
 
 from kvorum.common.h2.core import Limits, RpcError
 
@@ -121,9 +131,11 @@ async def in_use(cluster: list[Member]) -> Member:
 
 
 @story
-async def test_a_lease_is_renewed_before_pings_notice_a_hung_member(members: MemberFactory) -> None:
+async def test_a_lease_is_renewed_before_probes_notice_a_hung_member(
+    members: MemberFactory,
+) -> None:
     cluster = three(members)
-    proxy = proxy_for(members, cluster, "--dial-keepalive-time=1h")
+    proxy = proxy_for(members, cluster)
     async with Caller(proxy) as caller:
         await caller.watch(b"shows which member is in use")
         used = await in_use(cluster)
@@ -153,3 +165,24 @@ async def test_a_watch_is_created_while_the_member_fails(members: MemberFactory)
         assert (await stream.next()).watch_id == 1
         await watchers(await in_use([one for one in cluster if one is not used]), 2)
         assert await stream.revisions(await caller.put(b"second")) == [2]
+
+
+@story
+async def test_streams_outlast_a_time_without_a_quorum(members: MemberFactory) -> None:
+    """A watch that was opened again would find its revision compacted."""
+    survivor, *others = three(members)
+    async with Caller(proxy_for(members, [survivor])) as caller:
+        quiet = await caller.watch(b"quiet")
+        await watchers(survivor, 1)
+        needing_leader = await caller.watching(LEADER)
+        await needing_leader.create(b"quiet")
+        for _ in range(5):
+            revision = await caller.put(b"other")
+        await caller("Compact", revision=revision)
+        for member in others:
+            member.kill()
+        with pytest.raises(RpcError, match="no leader"):
+            await needing_leader.next()
+        await asyncio.to_thread(start_all, others)
+        written = await caller.put(b"quiet")
+        assert await quiet.revisions(written) == [written]

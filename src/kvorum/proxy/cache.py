@@ -3,55 +3,92 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Hashable
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from kvorum.common.h2.core.status import RpcError
-from kvorum.proxy.namespace import parts
-from kvorum.proxy.upstream import Ask, shared
+from kvorum.common.h2.client.connection import Metadata
+from kvorum.proxy.messages import FEW_PARTS, parts
+from kvorum.proxy.shared_calls import Ask, shared
 
 LIFETIME: Final = 1.0
 """Seconds until an entry expires. The proxy does not see writes that take another way, expired
 leases or revoked permissions, so they take this long to show."""
 MAX_ENTRIES: Final = 2048
-_BEYOND: Final = b"\xff" * 4096  # the end of a range without one
+MAX_BYTES: Final = 64 << 20
+"""The maximum size of all requests and responses in the cache."""
+_BEYOND: Final = b"\xff" * 4096
+"""The end of a range that has none."""
+
+_Key = tuple[bytes, Metadata]
+
+
+@dataclass(slots=True, eq=False)
+class _Entry:
+    start: bytes
+    end: bytes
+    response: asyncio.Task[bytes]
+    size: int
 
 
 class Cache:
     """An entry is created when its read starts. So concurrent reads share it, and a write also
-    removes the responses that are still on their way."""
+    removes the responses that are still on their way. ``size`` is in bytes."""
 
     def __init__(self) -> None:
-        self.hits = self.misses = 0
-        self.entries: dict[Hashable, tuple[bytes, bytes, asyncio.Task[bytes]]] = {}
+        self.hits = self.misses = self.size = 0
+        self.entries: dict[_Key, _Entry] = {}
 
-    async def read(self, key: Hashable, request: Message, ask: Ask) -> bytes:
-        """Return the response that is stored as ``key``, or ``ask`` for it. Raises RpcError."""
-        self.hits += key in self.entries
-        if key not in self.entries:
-            self.misses += 1
-            if len(self.entries) >= MAX_ENTRIES:
-                return await ask()
-            self.entries[key] = (*_span(request), shared(ask()))
-            asyncio.get_running_loop().call_later(LIFETIME, self.entries.pop, key, None)
-        try:
-            return await asyncio.shield(self.entries[key][2])
-        except RpcError:
-            self.entries.pop(key, None)
-            raise
+    async def read(self, key: _Key, request: Message, ask: Ask) -> bytes:
+        """Return the response to a request, from the cache or from ``ask``. ``key`` is the encoded
+        request with its metadata. Raises RpcError."""
+        if (entry := self.entries.get(key)) is not None:
+            self.hits += 1
+            return await asyncio.shield(entry.response)
+        self.misses += 1
+        size = len(key[0]) + sum(len(value) for _, value in key[1])
+        if len(self.entries) >= MAX_ENTRIES or self.size + size > MAX_BYTES:
+            return await ask()
+        entry = self.entries[key] = _Entry(*_span(request), shared(ask()), size)
+        self.size += size
+        entry.response.add_done_callback(partial(self._received, key))
+        asyncio.get_running_loop().call_later(LIFETIME, self._remove, key)
+        return await asyncio.shield(entry.response)
 
-    def forget(self, request: Message | None) -> None:
-        """Remove the entries that a put, delete or transaction may change. None means all."""
-        if request is None or not self.entries:
-            self.entries.clear()
+    def _received(self, key: _Key, response: asyncio.Task[bytes]) -> None:
+        entry = self.entries.get(key)
+        if entry is None or entry.response is not response:
             return
-        spans = [_span(part) for part in parts(request) if hasattr(part, "key")] or [(b"", b"")]
-        low, high = min(start for start, _ in spans), max(end for _, end in spans)
-        for key, (start, end, _) in list(self.entries.items()):
-            if start <= high and low <= end:
-                del self.entries[key]
+        if response.cancelled() or response.exception():
+            self._remove(key)
+            return
+        entry.size += len(response.result())
+        self.size += len(response.result())
+        if self.size > MAX_BYTES:
+            self._remove(key)
+
+    def _remove(self, key: _Key) -> None:
+        if (entry := self.entries.pop(key, None)) is not None:
+            self.size -= entry.size
+
+    def clear(self) -> None:
+        self.entries.clear()
+        self.size = 0
+
+    def invalidate(self, write: Message) -> None:
+        """Remove the entries that a put, delete or transaction may change."""
+        found = list(islice(parts(write), FEW_PARTS)) if self.entries else []
+        spans = [_span(part) for part in found if hasattr(part, "key")]
+        if len(found) == FEW_PARTS:
+            self.clear()
+        elif spans:
+            low, high = min(start for start, _ in spans), max(end for _, end in spans)
+            for key, entry in list(self.entries.items()):
+                if entry.start <= high and low <= entry.end:
+                    self._remove(key)
 
 
 def _span(request: Any) -> tuple[bytes, bytes]:

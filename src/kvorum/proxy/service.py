@@ -1,41 +1,57 @@
-"""The gRPC methods of the proxy. Most of them only pass on their requests and responses."""
+"""The gRPC methods of the proxy. Most of them only pass on their requests and responses.
+
+A member limits what each connection may cost. But it sees the proxy's clients as one, so the proxy
+applies such limits itself, to each of its own connections.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import json
-import socket
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from os import fsencode
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError, Message
 
-from kvorum.client.methods import DELETE, GRANT, KEEP_ALIVE, MEMBER_LIST, PUT, RANGE, TXN, WATCH
-from kvorum.common.errors import Code
+from kvorum.client.methods import DELETE, KEEP_ALIVE, MEMBER_LIST, PUT, RANGE, TXN, WATCH
+from kvorum.common.errors import Code, EtcdError
 from kvorum.common.failures import log_failure
 from kvorum.common.h2.client.connection import Metadata
 from kvorum.common.h2.core.status import RpcError
 from kvorum.common.h2.server import Call, Method
-from kvorum.common.keyranges import below
 from kvorum.common.log import get_logger
 from kvorum.common.pb import etcdserverpb as pb
+from kvorum.common.rounds import client_of
 from kvorum.member.api.methods import METHODS, MethodKind, Rpc
+from kvorum.member.server.places import Places, Shares
 from kvorum.member.server.tasks import Work
+from kvorum.member.server.users import passwords
 from kvorum.proxy import namespace
 from kvorum.proxy.cache import Cache
-from kvorum.proxy.upstream import NEEDS_LEADER, SharedCalls, Upstream
+from kvorum.proxy.messages import MAX_REQUEST_PARTS, Rewriter, parts
+from kvorum.proxy.resolver import Resolver
+from kvorum.proxy.shared_calls import SharedCalls
+from kvorum.proxy.upstream import NEEDS_LEADER, Upstream
 from kvorum.proxy.watches import BACKLOG, WatchCall, Watches
 
-RENEWAL_PAUSE: Final = 0.25  # seconds between two renewals of a lease
-MAX_QUEUED: Final = 1024  # a stream is paused at this many open requests, or one of this many bytes
+RENEWAL_PAUSE: Final = 0.25
+"""Seconds between two renewals of a lease."""
+MAX_QUEUED: Final = 1024
+"""A stream is paused at this many open requests, or at one with this many bytes."""
+MAX_WAITING: Final = 100_000
+"""How many calls of all clients may wait for a lock or an election, or be streams."""
+MAX_HASHING: Final = 8
+"""How many calls with a password a member gets at a time. It queues them per connection, so a long
+queue there would make all clients wait for one."""
+
 _WITH_KEYS: Final = (".KV", ".Lease", ".Lock", ".Election")
 _SERVICES: Final = (*_WITH_KEYS, ".Watch", ".Cluster", ".Maintenance", ".Auth")
-_CHANGE_NO_KEYS: Final = ("Range", "LeaseGrant", "LeaseTimeToLive", "Authenticate", "Status")
+_CHANGE_NO_KEYS: Final = ("Range", "LeaseGrant", "LeaseTimeToLive", "LeaseKeepAlive", "Status")
+_WITH_PASSWORD: Final = ("Authenticate", "UserAdd", "UserChangePassword")
+_WAITING: Final = ("Lock", "Campaign")
 
-Hook = Callable[[], None] | None
 Reply = Callable[[], Awaitable[None]]
 
 lg = get_logger()
@@ -47,89 +63,120 @@ class Options(NamedTuple):
     namespace: str
     advertise_client_url: str
     resolver_prefix: str
+    resolver_user: str
     experimental_serializable_ordering: bool
     experimental_enable_grpc_logging: bool
 
 
 class Proxy:
-    """Serves the same gRPC services as etcd's proxy."""
+    """Serves the same gRPC services as etcd's proxy. ``password`` is for ``--resolver-user``."""
 
-    def __init__(self, upstream: Upstream, options: Options) -> None:
-        self.upstream, self.options, self.prefix = upstream, options, fsencode(options.namespace)
+    def __init__(self, upstream: Upstream, options: Options, password: str) -> None:
+        self.upstream = upstream
         self.cache = Cache()
-        self.watches = Watches(upstream, self.prefix)
+        self.resolver = Resolver(
+            self.ask,
+            options.advertise_client_url,
+            options.resolver_prefix,
+            options.resolver_user,
+            password,
+        )
         self.methods = {
             path: Method(partial(self._handle, rpc), rpc.kind is MethodKind.BIDI_STREAM)
             for path, rpc in METHODS.items()
             if rpc.service.endswith(_SERVICES)
         }
+        self._options = options
+        self._prefix = fsencode(options.namespace)
+        self._rewriter = Rewriter()
+        self.watches = Watches(upstream, self._prefix, self._rewriter)
         self._renewals = SharedCalls(RENEWAL_PAUSE)
+        self._hashing = Places(MAX_HASHING, passwords.MAX_WAITING)
+        self._waiting = Shares(MAX_WAITING)
         self._revision = 0  # the highest one in a response
 
     def _handle(self, rpc: Rpc, call: Call, message: bytes = b"") -> None:
         metadata: Metadata = (("token", call.token),) if call.token is not None else ()
         metadata += (NEEDS_LEADER,) if NEEDS_LEADER in call.metadata else ()
+        if self._options.experimental_enable_grpc_logging:  # no contents, which may be secret
+            lg.info("started call", method=rpc.path, peer=call.peer, request_bytes=len(message))
+        if rpc.kind is MethodKind.UNARY and rpc.name not in _WAITING:
+            _serve(call, self._forward(rpc, call, message, metadata))
+            return
+        client = client_of(call)
+        self._waiting.take(client)
+        call.settle()  # it may wait for other calls of the same client
         if rpc.path == WATCH.path:
             watches = WatchCall(self.watches, call, metadata)
-            task = _serve(call, _converse(call, watches.receive, watches.resume))
+            call.on_writable = watches.resume
+            task = _serve(call, _converse(call, watches.receive, ends_with_requests=False))
             task.add_done_callback(lambda _: watches.close())
         elif rpc.path == KEEP_ALIVE.path:
-            _serve(call, _converse(call, partial(self._renew, call, metadata), None))
+            renew = partial(self._renew, call, metadata)
+            task = _serve(call, _converse(call, renew, ends_with_requests=True))
         else:
-            if rpc.name in ("Lock", "Campaign") or rpc.kind is MethodKind.SERVER_STREAM:
-                call.settle()  # these may wait for other calls of the same client
-            _serve(call, self._forward(rpc, call, message, metadata))
-        if self.options.experimental_enable_grpc_logging:  # no contents, which may be secret
-            lg.info("started call", method=rpc.path, peer=call.peer, request_bytes=len(message))
+            task = _serve(call, self._forward(rpc, call, message, metadata))
+        task.add_done_callback(lambda _: self._waiting.release(client))
 
     async def _forward(self, rpc: Rpc, call: Call, message: bytes, metadata: Metadata) -> None:
-        if rpc.path == MEMBER_LIST.path and self.options.advertise_client_url:
-            call.reply((await self._proxies(metadata)).SerializeToString())
+        self.upstream.check_size(message)  # before it is parsed
+        request, client = rpc.request.FromString(message), client_of(call)
+        if rpc.path == MEMBER_LIST.path and self._options.advertise_client_url:
+            call.reply((await self.resolver.members(metadata)).SerializeToString())
+        elif rpc.name in _WITH_PASSWORD:
+            async with self._hashing.one_for(client):
+                call.reply(await self.upstream.ask(rpc.path, message, metadata))
         elif rpc.kind is MethodKind.UNARY:
-            call.reply(await self.ask(rpc.path, rpc.request.FromString(message), metadata))
+            call.reply(await self.ask(rpc.path, request, metadata, client))
         else:
-            message = self._encode(rpc, rpc.request.FromString(message))
+            message = await self._encode(rpc, request, client)
             stream, raw = await self.upstream.open(rpc.path, message, metadata)
-            try:
+            async with stream:
                 while raw:
-                    call.send(self._restore(rpc, raw))
+                    call.send(await self._restore(rpc, raw, client))
                     await _drained(call)
                     raw = await stream.recv() or b""
-            finally:
-                self.upstream.cancel(rpc.path, stream)
 
-    async def ask(self, path: str, request: Any, metadata: Metadata = ()) -> bytes:
-        """Return the response to a unary request, as a client would get it. Raises RpcError."""
+    async def ask(
+        self, path: str, request: Any, metadata: Metadata = (), client: object = None
+    ) -> bytes:
+        """Return the response to a unary request, which may be changed, as a client would get it.
+        Raises RpcError, errors.TooManyOps."""
         rpc, least = METHODS[path], self._revision
-        in_order = self.options.experimental_serializable_ordering and ".KV/" in path
-        for part in namespace.parts(request) if in_order and path == TXN.path else ():
-            if isinstance(part, pb.RangeRequest):
-                part.serializable = False
-        message = self._encode(rpc, request)
+        in_order = self._options.experimental_serializable_ordering and ".KV/" in path
+        if in_order and path == TXN.path:
+            await self._rewriter.rewrite(parts(request, MAX_REQUEST_PARTS), _linearize, client)
+        message = await self._encode(rpc, request, client)
         ask = partial(self.upstream.ask, path, message, metadata)
+        is_cached = path == RANGE.path and request.serializable
         try:
-            cached = path == RANGE.path and request.serializable
-            raw = await (self.cache.read((message, metadata), request, ask) if cached else ask())
+            raw = await (self.cache.read((message, metadata), request, ask) if is_cached else ask())
         finally:  # a write that fails may still have taken effect
-            if rpc.name not in _CHANGE_NO_KEYS:
-                self.cache.forget(request if path in (PUT.path, DELETE.path, TXN.path) else None)
+            if path in (PUT.path, DELETE.path, TXN.path):
+                self.cache.invalidate(request)
+            elif rpc.name not in _CHANGE_NO_KEYS:
+                self.cache.clear()
         if in_order:
-            if cached and _revision(raw) < least:
+            if is_cached and _revision(raw) < least:
                 request.serializable = False
                 raw = await self.upstream.ask(path, request.SerializeToString(), metadata)
             self._revision = max(self._revision, _revision(raw))
-        return self._restore(rpc, raw)
+        return await self._restore(rpc, raw, client)
 
-    def _encode(self, rpc: Rpc, request: Message) -> bytes:
-        if self.prefix and rpc.service.endswith(_WITH_KEYS):
-            namespace.enter(self.prefix, request)
+    async def _encode(self, rpc: Rpc, request: Message, client: object) -> bytes:
+        if self._prefix and rpc.service.endswith(_WITH_KEYS):
+            add = partial(namespace.add_prefix, self._prefix)
+            await self._rewriter.rewrite(parts(request, MAX_REQUEST_PARTS), add, client)
         return request.SerializeToString()
 
-    def _restore(self, rpc: Rpc, raw: bytes) -> bytes:
-        if not self.prefix or not rpc.service.endswith(_WITH_KEYS):
+    async def _restore(self, rpc: Rpc, raw: bytes, client: object) -> bytes:
+        if not self._prefix or not rpc.service.endswith(_WITH_KEYS):
             return raw
-        response = rpc.response.FromString(raw)
-        namespace.leave(self.prefix, response)
+        response, remove = (
+            rpc.response.FromString(raw),
+            partial(namespace.remove_prefix, self._prefix),
+        )
+        await self._rewriter.rewrite(parts(response), remove, client)
         return response.SerializeToString()
 
     def _renew(self, call: Call, metadata: Metadata, message: bytes) -> Reply:
@@ -141,41 +188,10 @@ class Proxy:
 
         return reply
 
-    async def _proxies(self, metadata: Metadata) -> pb.MemberListResponse:
-        """Return the registered proxies as members, or else this one, so that clients that follow
-        the member list stay with the proxies."""
-        response, own = pb.MemberListResponse(), self.options.advertise_client_url
-        if self.options.resolver_prefix:
-            key, end = below(f"{self.options.resolver_prefix}/".encode())
-            found = await self.ask(RANGE.path, pb.RangeRequest(key=key, range_end=end), metadata)
-            for kv in pb.RangeResponse.FromString(found).kvs:
-                with suppress(ValueError, LookupError, TypeError):  # not written by a proxy
-                    entry = json.loads(kv.value)
-                    name, urls = json.loads(entry["Metadata"])["name"], [entry["Addr"]]
-                    response.members.append(pb.Member(name=name, clientURLs=urls))
-        if not response.members:
-            response.members.add(name=socket.gethostname(), clientURLs=[own])
-        return response
 
-    async def register(self, ttl: int) -> None:
-        """Keep this proxy's address below the resolver prefix, in the format of etcd's resolver."""
-        compact = partial(json.dumps, separators=(",", ":"))
-        address = self.options.advertise_client_url
-        entry = {"Op": 0, "Addr": address, "Metadata": compact({"name": socket.gethostname()})}
-        key, value = f"{self.options.resolver_prefix}/{address}".encode(), compact(entry).encode()
-        while True:
-            try:
-                granted = await self.ask(GRANT.path, pb.LeaseGrantRequest(TTL=ttl))
-                lease = pb.LeaseGrantResponse.FromString(granted).ID
-                await self.ask(PUT.path, pb.PutRequest(key=key, value=value, lease=lease))
-                lg.info("registered gRPC proxy with lease", addr=address, lease_ttl=ttl)
-                renewal = pb.LeaseKeepAliveRequest(ID=lease).SerializeToString()
-                renew = partial(self.upstream.ask, KEEP_ALIVE.path, renewal)
-                while pb.LeaseKeepAliveResponse.FromString(await renew()).TTL > 0:  # noqa: ASYNC110
-                    await asyncio.sleep(ttl / 3)
-            except RpcError as error:
-                lg.warn("failed to register gRPC proxy", error=error)
-            await asyncio.sleep(1)
+def _linearize(part: Any) -> None:
+    if isinstance(part, pb.RangeRequest):
+        part.serializable = False
 
 
 def _revision(response: bytes) -> int:
@@ -186,8 +202,10 @@ def _serve(call: Call, work: Work) -> asyncio.Task[None]:
     """Run the work for a call, which ends with its outcome. Cancel it if the client leaves."""
 
     def ended(task: asyncio.Task[None]) -> None:
+        work.close()  # in case the task was canceled before its first step
+        call.on_cancel = None  # a cycle would keep the request in memory
         error = None if task.cancelled() else task.exception()
-        if isinstance(error, RpcError):
+        if isinstance(error, RpcError | EtcdError):
             call.fail(error.code, error.message)
         elif isinstance(error, DecodeError):
             call.fail(Code.INTERNAL, f"grpc: error unmarshalling request: {error}")
@@ -196,16 +214,22 @@ def _serve(call: Call, work: Work) -> asyncio.Task[None]:
             call.fail(Code.INTERNAL, "the proxy failed to handle the request")
         call.finish()
 
-    task = asyncio.create_task(work)
+    def cancel() -> None:
+        task.cancel()
+
+    async def run() -> None:
+        with suppress(asyncio.CancelledError):  # see `Tasks.answer`
+            await work
+
+    task = asyncio.create_task(run())
     task.add_done_callback(ended)
-    call.on_cancel = cast(Callable[[], None], task.cancel)
+    call.on_cancel = cancel
     return task
 
 
-def _converse(call: Call, receive: Callable[[bytes], Reply], on_writable: Hook) -> Work:
+def _converse(call: Call, receive: Callable[[bytes], Reply], *, ends_with_requests: bool) -> Work:
     """Handle a stream of requests. ``receive`` starts the work for each as soon as it arrives, and
-    the functions that it returns respond in order. Only a watch has ``on_writable``, and continues
-    after its last request."""
+    the functions that it returns respond in order."""
     queue: asyncio.Queue[Reply | None] = asyncio.Queue()
 
     def received(message: bytes) -> None:
@@ -223,8 +247,9 @@ def _converse(call: Call, receive: Callable[[bytes], Reply], on_writable: Hook) 
             if queue.empty():
                 call.resume_reading()
 
-    call.on_message, call.on_writable = received, on_writable
-    call.on_end = None if on_writable else partial(queue.put_nowait, None)
+    call.on_message = received
+    if ends_with_requests:
+        call.on_end = partial(queue.put_nowait, None)
     return respond()
 
 

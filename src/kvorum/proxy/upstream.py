@@ -1,16 +1,17 @@
-"""The proxy's connections to the cluster."""
+"""Chooses the member that receives the proxy's calls, and moves on when that one fails."""
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Hashable
+from collections.abc import Callable
 from functools import partial
 from time import monotonic
-from typing import Any, Final
+from typing import Final
 
 from kvorum.client.errors import is_undone
 from kvorum.client.methods import KEEP_ALIVE, MEMBER_LIST, WATCH
+from kvorum.common import errors
 from kvorum.common.errors import Code
 from kvorum.common.h2.client.calls import StreamCall
 from kvorum.common.h2.client.channel import Channel
@@ -19,34 +20,134 @@ from kvorum.common.h2.core.status import RpcError
 from kvorum.common.log import get_logger
 from kvorum.common.net.urls import URL, parse_url
 from kvorum.common.pb import etcdserverpb as pb
+from kvorum.proxy.pool import Pool
 
 NEEDS_LEADER: Final = ("hasleader", "true")
 NO_LEADER: Final = "etcdserver: no leader"
-PATIENCE: Final = 10.0  # seconds that a call waits while no member can be reached
-PAUSE: Final = 0.1  # seconds between two rounds through all members
-RENEWAL_SECONDS: Final = 2.0  # pings would notice a hung member too late to save a lease
-RESETS: Final = 500  # per second; members close a connection that resets 1,000 calls per second
-_CANCEL: Final = pb.WatchRequest(cancel_request=pb.WatchCancelRequest()).SerializeToString()
+UNREACHABLE_SECONDS: Final = 10.0
+"""How long a call waits while no member can be reached."""
+RETRY_SECONDS: Final = 0.1
+RENEWAL_SECONDS: Final = 2.0
+"""The timeout of a lease renewal. `HUNG_SECONDS` would be too late to save the lease."""
+PROBE_INTERVAL_SECONDS: Final = 1.0
+HUNG_SECONDS: Final = 8.0
+"""A member that does not respond to a probe for this long is left, if another one works."""
+LEADERLESS_SECONDS: Final = 3.0
+"""After this long without a leader, streams that require one end, as on a member."""
+
+_PROBE: Final = "/grpc.health.v1.Health/Check"
+"""It needs no login. Unlike a ping, members allow it at any rate, and it can require a leader."""
 _READS: Final = ("/Range", "/RangeStream", "/Watch", "/LeaseKeepAlive", "/LeaseTimeToLive")
 """Methods that can be sent again even if the first attempt may have succeeded."""
+_TIMED_OUT: Final = "etcdserver: request timed out"
 
-Ask = Callable[[], Coroutine[Any, Any, bytes]]
+lg = get_logger()
 
 
 class Upstream:
-    """Sends all calls to one member, and moves on to the next when that one fails. So a client's
-    serializable reads see its earlier writes, as if it was connected to that member."""
+    """Sends all calls to one member, so that a client's serializable reads see its earlier writes.
+
+    ``urls`` starts with the member in use. ``on_leaderless`` is called repeatedly while no member
+    has a leader. A request may have ``max_send`` bytes; 0 means any number.
+    """
 
     def __init__(self, urls: list[URL], connect: Callable[[URL], Channel], max_send: int) -> None:
-        self.urls: list[URL] = []  # starting with the member in use
-        self._channels: dict[URL, Channel] = {}
-        self._connect, self._max_send, self._last_reset = connect, max_send, 0.0
+        self.urls: list[URL] = []
+        self.on_leaderless: Callable[[], None] = lambda: None
+        self._connect = connect
+        self._max_send = max_send
+        self._pools: dict[URL, Pool] = {}
+        self._monitors: dict[URL, asyncio.Task[None]] = {}
         self._use(set(urls))
+
+    # Calls
+
+    def check_size(self, message: bytes) -> None:
+        """Raise RpcError, with gRPC's text, if a request is too large to be sent."""
+        if len(message) > self._max_send > 0:
+            text = f"trying to send message larger than max ({len(message)} vs. {self._max_send})"
+            raise RpcError(Code.RESOURCE_EXHAUSTED, text)
+
+    async def ask(
+        self, path: str, message: bytes, metadata: Metadata = (), *, is_read: bool = False
+    ) -> bytes:
+        """Return the response to a request. ``is_read`` says that a transaction does not write.
+        Raises RpcError."""
+        # A member without a leader may be isolated, so it is asked to refuse the call.
+        try:
+            return (await self.open(path, message, (*metadata, NEEDS_LEADER), is_read=is_read))[1]
+        except RpcError as error:
+            if error.message != NO_LEADER or NEEDS_LEADER in metadata:
+                raise
+        return (await self.open(path, message, metadata, is_read=is_read))[1]
+
+    async def open(
+        self, path: str, message: bytes, metadata: Metadata, *, is_read: bool = False
+    ) -> tuple[StreamCall, bytes]:
+        """Start a call, and return it with its first response. A write is never sent twice. Raises
+        RpcError."""
+        self.check_size(message)
+        is_read = is_read or path.endswith(_READS)
+        deadline = monotonic() + UNREACHABLE_SECONDS
+        while True:
+            failures = []
+            for url, pool in [(url, self._pools[url]) for url in self.urls]:
+                try:
+                    return await _start(pool, path, message, metadata)
+                except RpcError as error:
+                    if not _is_members_fault(error):
+                        raise
+                    self._leave(url, error.message)
+                    if not (is_read or is_undone(error)):
+                        raise
+                    failures.append(error)
+            # If the members respond, their refusal is the answer, and the client may try again.
+            refusal = next((error for error in failures if not error.unprocessed), None)
+            if refusal or monotonic() > deadline:
+                raise refusal or failures[0]
+            await asyncio.sleep(RETRY_SECONDS)
+
+    # Members
 
     def _use(self, urls: set[URL]) -> None:
         # In random order, so that several proxies do not all choose the same member.
         self.urls = sorted(urls, key=lambda url: (url not in self.urls[:1], random.random()))
-        self._channels |= {url: self._connect(url) for url in urls - self._channels.keys()}
+        for url in urls - self._pools.keys():
+            self._pools[url] = Pool(partial(self._connect, url))
+            self._monitors[url] = asyncio.create_task(self._monitor(url, self._pools[url]))
+
+    def _leave(self, url: URL, why: str) -> None:
+        """Use the next member from now on, if this is the one in use."""
+        if self.urls[0] == url:
+            lg.warn("member failed", endpoint=str(url), error=why)
+            self.urls.append(self.urls.pop(0))
+
+    async def _monitor(self, url: URL, pool: Pool) -> None:
+        """Move calls away from a member that hangs or is isolated, if there is a better one."""
+        working = monotonic()
+        while True:
+            await asyncio.sleep(PROBE_INTERVAL_SECONDS)
+            await pool.close_idle()
+            failure = await _probe(pool, HUNG_SECONDS) if pool.is_busy else ""
+            if not failure:
+                working = monotonic()
+            elif monotonic() - working < LEADERLESS_SECONDS:
+                continue
+            elif (better := await self._find_working(but=url)) is None:
+                self.on_leaderless()
+            else:
+                self._leave(url, failure)
+                self.urls.sort(key=lambda one, better=better: one != better)  # type: ignore[misc]
+                if failure == _TIMED_OUT:
+                    await pool.close(failure)
+                else:  # as on a direct connection, other streams wait for the member to recover
+                    pool.fail_calls(failure, only=WATCH.path)
+
+    async def _find_working(self, *, but: URL) -> URL | None:
+        others = [url for url in self.urls if url != but]
+        probes = [_probe(self._pools[url], PROBE_INTERVAL_SECONDS) for url in others]
+        failures = await asyncio.gather(*probes)
+        return next((url for url, why in zip(others, failures, strict=True) if not why), None)
 
     async def sync(self, seconds: float, is_own: Callable[[URL], bool]) -> None:
         """Keep using the addresses that the voting members advertise, except the proxy's own.
@@ -54,8 +155,9 @@ class Upstream:
         request = pb.MemberListRequest(linearizable=True).SerializeToString()
         while True:
             await asyncio.sleep(seconds)
-            for url in self._channels.keys() - set(self.urls):
-                await self._channels.pop(url).close()
+            for url in self._pools.keys() - set(self.urls):
+                self._monitors.pop(url).cancel()
+                await self._pools.pop(url).close("the member no longer has this address")
             try:
                 found = pb.MemberListResponse.FromString(await self.ask(MEMBER_LIST.path, request))
                 voters = [member for member in found.members if not member.isLearner]
@@ -64,100 +166,43 @@ class Upstream:
                 urls = {url for url in urls if not await asyncio.to_thread(is_own, url)}
                 if urls and urls != set(self.urls):
                     self._use(urls)
-                    get_logger().info("synced endpoints", endpoints=sorted(map(str, urls)))
+                    lg.info("synced endpoints", endpoints=sorted(map(str, urls)))
             except (RpcError, ValueError) as error:
-                get_logger().warn("failed to sync endpoints", error=error)
-
-    async def ask(
-        self, path: str, message: bytes, metadata: Metadata = (), *, reads: bool = False
-    ) -> bytes:
-        """Return the response to a request. Raises RpcError."""
-        return (await self.open(path, message, metadata, reads=reads))[1]
-
-    async def open(
-        self, path: str, message: bytes, metadata: Metadata, *, reads: bool = False
-    ) -> tuple[StreamCall, bytes]:
-        """Start a call, and return it with its first response. A write is never sent twice;
-        ``reads`` says that a transaction is not a write. Raises RpcError."""
-        if len(message) > self._max_send > 0:
-            text = f"trying to send message larger than max ({len(message)} vs. {self._max_send})"
-            raise RpcError(Code.RESOURCE_EXHAUSTED, text)
-        # Members without a leader are asked to refuse the call, because they may be isolated.
-        sent: Metadata = (*metadata, NEEDS_LEADER)
-        deadline = monotonic() + PATIENCE
-        while True:
-            errors = []
-            for url, channel in [(url, self._channels[url]) for url in self.urls]:
-                try:
-                    return await self._start(channel, path, message, sent)
-                except RpcError as error:
-                    is_down = error.code == Code.UNAVAILABLE
-                    if (is_down or is_undone(error)) and self.urls[0] == url:
-                        get_logger().warn("member failed", endpoint=str(url), error=error.message)
-                        self.urls.append(self.urls.pop(0))
-                    if not (is_undone(error) or (is_down and (reads or path.endswith(_READS)))):
-                        raise
-                    errors.append(error)
-            # If the members respond, their refusal is the answer, and the client may try again.
-            refusal = next((error for error in errors if not error.unprocessed), None)
-            if refusal and refusal.message == NO_LEADER and NEEDS_LEADER not in metadata:
-                sent = metadata
-            elif refusal or monotonic() > deadline:
-                raise refusal or errors[0]
-            await asyncio.sleep(PAUSE if refusal is None else 0)
-
-    async def _start(
-        self, channel: Channel, path: str, message: bytes, metadata: Metadata
-    ) -> tuple[StreamCall, bytes]:
-        stream = await channel.stream(path, metadata)
-        try:
-            (stream.rpc.send if path == WATCH.path else stream.rpc.send_only)(message)
-            async with asyncio.timeout(RENEWAL_SECONDS if path == KEEP_ALIVE.path else None):
-                return stream, await stream.recv() or b""
-        except BaseException as error:
-            self.cancel(path, stream)
-            if isinstance(error, TimeoutError):
-                raise RpcError(Code.UNAVAILABLE, "etcdserver: request timed out") from None
-            raise
-
-    def cancel(self, path: str, stream: StreamCall) -> None:
-        """Reset a call when `RESETS` allows, within a minute. A watch ends immediately."""
-        if not stream.rpc.done:
-            if path == WATCH.path:
-                stream.rpc.send(_CANCEL)
-            now = monotonic()
-            self._last_reset = min(max(self._last_reset, now) + 1 / RESETS, now + 60)
-            asyncio.get_running_loop().call_later(self._last_reset - now, stream.cancel)
+                lg.warn("failed to sync endpoints", error=error)
 
 
-def shared(work: Coroutine[Any, Any, bytes]) -> asyncio.Task[bytes]:
-    """Start a task that any number of calls can wait for. It may fail after all have left."""
-    task = asyncio.create_task(work)
-    task.add_done_callback(lambda _: task.cancelled() or task.exception())
-    return task
+def _is_members_fault(error: RpcError) -> bool:
+    """Whether another member may do better. One that limits a client's requests works."""
+    if error.message == errors.RequestTooManyRequests.message:
+        return False
+    return error.code == Code.UNAVAILABLE or is_undone(error)
 
 
-class SharedCalls:
-    """Lets identical requests share one call. That call always starts after they have arrived, so
-    its response is as fresh as their own would be. ``pause`` is the seconds between two calls."""
+async def _start(
+    pool: Pool, path: str, message: bytes, metadata: Metadata
+) -> tuple[StreamCall, bytes]:
+    stream = await pool.start(path, metadata)
+    try:
+        if path == WATCH.path:  # progress requests follow
+            stream.rpc.send(message)
+        else:
+            stream.rpc.send_only(message)
+        async with asyncio.timeout(RENEWAL_SECONDS if path == KEEP_ALIVE.path else None):
+            return stream, await stream.recv() or b""
+    except BaseException as error:
+        stream.cancel()
+        if isinstance(error, TimeoutError):
+            raise RpcError(Code.UNAVAILABLE, _TIMED_OUT) from None
+        raise
 
-    def __init__(self, pause: float) -> None:
-        self._pause = pause
-        self._waiting: dict[Hashable, asyncio.Task[bytes]] = {}
-        self._running: dict[Hashable, asyncio.Event] = {}
 
-    def join(self, key: Hashable, ask: Ask) -> Callable[[], Awaitable[bytes]]:
-        """Return a function that waits for the response of the next call for ``key``."""
-        if key not in self._waiting:
-            self._waiting[key] = shared(self._run(key, ask))
-        return partial(asyncio.shield, self._waiting[key])
-
-    async def _run(self, key: Hashable, ask: Ask) -> bytes:
-        if key in self._running:
-            await self._running[key].wait()
-        del self._waiting[key]
-        self._running[key] = asyncio.Event()
-        try:
-            return await ask()
-        finally:
-            asyncio.get_running_loop().call_later(self._pause, lambda: self._running.pop(key).set())
+async def _probe(pool: Pool, seconds: float) -> str:
+    """Return why a member cannot serve calls that need a leader; empty if it can."""
+    try:
+        async with asyncio.timeout(seconds):
+            await _start(pool, _PROBE, b"", (NEEDS_LEADER,))
+    except TimeoutError:
+        return _TIMED_OUT
+    except RpcError as error:
+        return error.message if _is_members_fault(error) else ""
+    return ""

@@ -25,28 +25,54 @@ from kvorum.common.h2.client.connection import Metadata
 from kvorum.common.h2.core.status import RpcError
 from kvorum.common.h2.server import Call
 from kvorum.common.pb import etcdserverpb as pb
+from kvorum.common.rounds import client_of
 from kvorum.common.telemetry import GRPC_CODES
 from kvorum.member.mvcc.watch.stream import DUPLICATE_ID, EMPTY_RANGE
 from kvorum.member.mvcc.watch.wire import watch_id_field
+from kvorum.member.server.places import Shares
 from kvorum.proxy import namespace
-from kvorum.proxy.upstream import NEEDS_LEADER, NO_LEADER, PAUSE, SharedCalls, Upstream
+from kvorum.proxy.messages import Rewriter, parts
+from kvorum.proxy.shared_calls import SharedCalls
+from kvorum.proxy.upstream import (
+    LEADERLESS_SECONDS,
+    NEEDS_LEADER,
+    NO_LEADER,
+    RETRY_SECONDS,
+    Upstream,
+)
 
 BACKLOG: Final = 1 << 20
 """Unsent bytes at which a call's watchers leave their feeds. Each watcher adds a KiB to it."""
-MAX_FEEDS: Final = 50_000  # half of the calls that one connection can have
-LEADERLESS_SECONDS: Final = 3.0  # until calls that require a leader end, as on a member
-PROGRESS_SECONDS: Final = 0.5  # members ignore progress requests while a watch catches up
+MAX_WATCHERS: Final = 200_000
+"""The number of watches of all clients, whether or not they are merged. Each may need a feed, and
+with it a stream: at 250 streams per connection, that takes most of `pool.MAX_CONNECTIONS`."""
+MAX_SUBJECT: Final = 1024
+"""A watch counts once more for each this many bytes of its keys."""
+STEP_WATCHERS: Final = 100
+"""How many watchers of a call that has ended are removed per turn of the event loop."""
+PROGRESS_SECONDS: Final = 0.5
+"""How long to wait for progress. Members ignore the request while a watch catches up."""
+_FILTERS: Final = (pb.WatchCreateRequest.NOPUT, pb.WatchCreateRequest.NODELETE)
 _PROGRESS: Final = pb.WatchRequest(progress_request=pb.WatchProgressRequest()).SerializeToString()
 
 
 class Watches:
     """All feeds, by their subject: the encoded request without the options that may differ."""
 
-    def __init__(self, upstream: Upstream, prefix: bytes) -> None:
-        self.upstream, self.prefix = upstream, prefix
+    def __init__(self, upstream: Upstream, prefix: bytes, rewriter: Rewriter) -> None:
+        self.upstream = upstream
+        self.prefix = prefix
+        self.rewriter = rewriter
         self.feeds: dict[bytes, list[WatchFeed]] = {}
         self.feed_count = self.joined = self.merged_events = 0
         self.checks = SharedCalls(pause=0)
+        self.shares = Shares(MAX_WATCHERS)
+        self.needing_leader: set[Call] = set()
+        upstream.on_leaderless = self.end_calls_needing_leader
+
+    def end_calls_needing_leader(self) -> None:
+        for call in list(self.needing_leader):
+            call.abandon(Code.UNAVAILABLE, NO_LEADER)
 
     def join(self, *watchers: Recipient) -> None:
         """Move each watcher to the newest feed that has not passed its start, or to a new feed."""
@@ -80,6 +106,10 @@ class Recipient:
     start: int
     wants_progress: bool
     feed: WatchFeed | None = None
+
+    @property
+    def weight(self) -> int:
+        return 1 + len(self.subject) // MAX_SUBJECT
 
 
 class WatchFeed:
@@ -118,26 +148,33 @@ class WatchFeed:
             create.start_revision, create.progress_notify = self.next, True
             request = pb.WatchRequest(create_request=create).SerializeToString()
             # Each watcher's permission was checked. The newest one has the freshest token.
-            metadata = (*next(reversed(self.watchers)).owner.metadata, NEEDS_LEADER)
+            newest = next(reversed(self.watchers)).owner.metadata
+            metadata = tuple(one for one in newest if one != NEEDS_LEADER)
             try:
                 self._stream, raw = await self._hub.upstream.open(WATCH.path, request, metadata)
                 try:
-                    while raw and self._take(pb.WatchResponse.FromString(raw)):
+                    while raw and self._take(await self._decode(raw)):
                         raw = await self._stream.recv() or b""
                 finally:
-                    self._hub.upstream.cancel(WATCH.path, self._stream)
+                    self._stream.cancel()
                     working = monotonic()
             except RpcError as error:
                 if not is_passing(error):
                     self._end_calls(error.code, error.message)
                 elif monotonic() - working > LEADERLESS_SECONDS:
-                    self._end_calls(Code.UNAVAILABLE, NO_LEADER, only=NEEDS_LEADER)
-            await asyncio.sleep(PAUSE)
+                    self._hub.end_calls_needing_leader()
+            await asyncio.sleep(RETRY_SECONDS)
 
-    def _end_calls(self, code: int, text: str, only: tuple[str, str] | None = None) -> None:
+    async def _decode(self, raw: bytes) -> pb.WatchResponse:
+        response, hub = pb.WatchResponse.FromString(raw), self._hub
+        if hub.prefix:
+            remove = partial(namespace.remove_prefix, hub.prefix)
+            await hub.rewriter.rewrite(parts(response), remove, hub)
+        return response
+
+    def _end_calls(self, code: int, text: str) -> None:
         for owner in {watcher.owner for watcher in self.watchers}:
-            if only is None or only in owner.metadata:
-                owner.call.abandon(code, text)
+            owner.call.abandon(code, text)
 
     def _take(self, response: pb.WatchResponse) -> bool:
         """Pass on a response of the member. Return whether more are needed."""
@@ -156,8 +193,6 @@ class WatchFeed:
 
     def _deliver(self, response: pb.WatchResponse) -> None:
         hub, before, events = self._hub, self.next, response.events
-        if hub.prefix:
-            namespace.leave(hub.prefix, response)
         last = events[-1].kv.mod_revision if events else response.header.revision
         asked_for, response.watch_id = response.watch_id == -1, 0
         encoded = response.SerializeToString()
@@ -189,11 +224,24 @@ class WatchCall:
         self.waiting: dict[Recipient, None] = {}
         self._hub = hub
         self._header = pb.ResponseHeader()
-        self._ids, self._last_event = count(), 1
+        self._client = client_of(call)
+        self._ids = count()
+        self._last_event = 1
+        if NEEDS_LEADER in metadata:
+            hub.needing_leader.add(call)
 
     def close(self) -> None:
-        for watcher in self.watchers.values():
-            self._hub.leave(watcher)
+        """Remove the watchers of a call that has ended, in steps."""
+        self._hub.needing_leader.discard(self.call)
+        for _ in range(min(STEP_WATCHERS, len(self.watchers))):
+            self._remove(self.watchers.popitem()[1])
+        if self.watchers:
+            asyncio.get_running_loop().call_soon(self.close)
+
+    def _remove(self, watcher: Recipient) -> None:
+        self._hub.leave(watcher)
+        self.waiting.pop(watcher, None)
+        self._hub.shares.release(self._client, watcher.weight)
 
     def resume(self) -> None:
         self._hub.join(*self.waiting)
@@ -206,7 +254,7 @@ class WatchCall:
             return partial(self._control, request)
         create = request.create_request
         create.key = create.key or b"\0"
-        namespace.enter(self._hub.prefix, create)
+        namespace.add_prefix(self._hub.prefix, create)
         read = pb.RangeRequest(key=create.key, range_end=create.range_end, serializable=True)
         return partial(self._create, create, self._check(pb.RequestOp(request_range=read)))
 
@@ -214,7 +262,7 @@ class WatchCall:
         """Ask for the current revision, and whether the reads are allowed. Members check both
         branches of a transaction, but never execute this one."""
         check = pb.TxnRequest(failure=reads).SerializeToString()
-        ask = partial(self._hub.upstream.ask, TXN.path, check, self.metadata, reads=True)
+        ask = partial(self._hub.upstream.ask, TXN.path, check, self.metadata, is_read=True)
         return self._hub.checks.join((check, self.metadata), ask)
 
     async def _create(self, create: Any, check: Callable[[], Awaitable[bytes]]) -> None:
@@ -232,8 +280,14 @@ class WatchCall:
         id = create.watch_id or next(id for id in self._ids if id not in self.watchers)
         start = create.start_revision or self._header.revision + 1
         subject = pb.WatchCreateRequest(key=create.key, range_end=create.range_end)
-        subject.prev_kv, subject.filters[:] = create.prev_kv, create.filters
+        subject.prev_kv = create.prev_kv
+        subject.filters.extend(one for one in _FILTERS if one in create.filters)
         watcher = Recipient(self, id, subject.SerializeToString(), start, create.progress_notify)
+        try:
+            self._hub.shares.take(self._client, watcher.weight)
+        except errors.RequestTooManyRequests as error:
+            self._reply(-1, created=True, canceled=True, cancel_reason=error.message)
+            return
         self.watchers[id] = watcher
         self._hub.join(watcher)
         self._reply(id, created=True)
@@ -243,9 +297,7 @@ class WatchCall:
             return errors.Compacted.message
         if create.range_end not in (b"", b"\0") and create.key >= create.range_end:
             return EMPTY_RANGE
-        if create.watch_id and create.watch_id in self.watchers:
-            return DUPLICATE_ID
-        return errors.RequestTooManyRequests.message if self._hub.feed_count >= MAX_FEEDS else ""
+        return DUPLICATE_ID if create.watch_id and create.watch_id in self.watchers else ""
 
     async def _control(self, request: pb.WatchRequest) -> None:
         if request.HasField("cancel_request"):
@@ -274,10 +326,13 @@ class WatchCall:
     def end(self, id: int, compact_revision: int = 0) -> None:
         """Stop a watcher, and tell its client. As on a member, an unknown ID is ignored, and the ID
         of a compacted watch stays in use until the client cancels it."""
-        if watcher := self.watchers.get(id) if compact_revision else self.watchers.pop(id, None):
+        if (watcher := self.watchers.get(id)) is None:
+            return
+        if compact_revision:
             self._hub.leave(watcher)
-            self.waiting.pop(watcher, None)
-            self._reply(id, canceled=True, compact_revision=compact_revision)
+        else:
+            self._remove(self.watchers.pop(id))
+        self._reply(id, canceled=True, compact_revision=compact_revision)
 
     def send_events(self, watcher: Recipient, response: pb.WatchResponse, encoded: bytes) -> None:
         """Send the events of a feed's response that the watcher needs."""

@@ -56,6 +56,8 @@ _PROXY: Final = (
     Flag("advertise-client-url", STRING, "address in member lists", "127.0.0.1:23790"),
     Flag("resolver-prefix", STRING, "prefix of the keys in which all proxies register"),
     Flag("resolver-ttl", INT, "seconds until the registration of a stopped proxy expires"),
+    Flag("resolver-user", STRING, "user that registers this proxy, if the cluster has users"),
+    Flag("resolver-password-file", STRING, "file with the password of --resolver-user"),
     Flag("namespace", STRING, "prefix to add to all keys"),
     Flag("endpoints-auto-sync-interval", DURATION, "how often to ask for the members' addresses"),
     Flag("metrics-addr", STRING, "additional URL for /metrics and /health"),
@@ -76,8 +78,8 @@ _PROXY: Final = (
     Flag("max-send-bytes", INT, "largest request to send to a member", 1572864),
     Flag("max-recv-bytes", INT, "largest response to accept from a member", 2**31 - 1),
     Flag("max-concurrent-streams", UINT, "most calls at once per client connection", 2**32 - 1),
-    Flag("dial-keepalive-time", DURATION, "how often to ping a silent member; 0 for never", 6.0),
-    Flag("dial-keepalive-timeout", DURATION, "how long to wait for the member's reply", 3.0),
+    Flag("dial-keepalive-time", DURATION, "how often to ping a silent member; 0 for never"),
+    Flag("dial-keepalive-timeout", DURATION, "how long to wait for the member's reply", 20.0),
     Flag("permit-without-stream", BOOL, "also ping members while no call is running"),
     Flag("grpc-keepalive-interval", DURATION, "how often to ping a silent client", 7200.0),
     Flag("grpc-keepalive-timeout", DURATION, "how long to wait for the client's reply", 20.0),
@@ -92,6 +94,8 @@ _GROUPS: Final = (
     ("gateway", "Forward TCP connections to the members of a cluster", "gateway", _GATEWAY),
     ("grpc-proxy", "Serve a cluster's gRPC API, and merge requests", "grpc_proxy", _PROXY),
 )
+_MIN_PING_SECONDS: Final = 10.0
+"""gRPC, and so etcd's proxy, pings no more often, whatever the flag says."""
 _LIKE_A_MEMBER: Final = """cert-file key-file trusted-ca-file auto-tls self-signed-cert-validity
 data-dir tls-min-version tls-max-version max-concurrent-streams grpc-keepalive-interval
 grpc-keepalive-timeout grpc-keepalive-min-time"""
@@ -147,16 +151,18 @@ async def gateway(flags: Flags) -> None:
 async def grpc_proxy(flags: Flags) -> None:
     config, dialing = _settings(flags), _dialing(flags)
     members = await _members(flags, flags["cacert"], secure=dialing is not None)
+    ping = flags["dial-keepalive-time"]
     limits = Limits(
         max_receive_message=flags["max-recv-bytes"] if flags["max-recv-bytes"] > 0 else 2**31 - 1,
         handshake_timeout=CONNECT_TIME,  # the kernel accepts connections for a member that hangs
-        keepalive_interval=flags["dial-keepalive-time"],
+        keepalive_interval=max(ping, _MIN_PING_SECONDS) if ping > 0 else 0,
         keepalive_timeout=flags["dial-keepalive-timeout"],
         permit_without_stream=flags["permit-without-stream"],
     )
     connect = partial(Channel, credentials=dialing, limits=limits, connect_timeout=CONNECT_TIME)
     upstream = Upstream(list(members), connect, flags["max-send-bytes"])
-    proxy = Proxy(upstream, Options(*(flags[name.replace("_", "-")] for name in Options._fields)))
+    options = Options(*(flags[name.replace("_", "-")] for name in Options._fields))
+    proxy = Proxy(upstream, options, _resolver_password(flags))
     web = partial(http_handler, proxy, HttpClient(Dialer(dialing)))
     listeners = Listeners(reuse_port=False)
     serve = partial(listeners.serve, acceptor=Security(config).clients)
@@ -166,7 +172,7 @@ async def grpc_proxy(flags: Flags) -> None:
     await serve(listeners.bind(config.listen_metrics_urls), GrpcServer({}, web(pprof=False)))
     chores = [follow_files([dialing])] if dialing else []
     if flags["resolver-prefix"]:
-        chores.append(proxy.register(flags["resolver-ttl"]))
+        chores.append(proxy.resolver.register(flags["resolver-ttl"]))
     if flags["endpoints-auto-sync-interval"] > 0:
         chores.append(upstream.sync(flags["endpoints-auto-sync-interval"], partial(_is_own, bound)))
     await _serve("started gRPC proxy", *chores, address=bound[0][0].netloc)
@@ -180,17 +186,28 @@ def _settings(flags: Flags) -> ServerConfig:
         raise Failure("set both --resolver-prefix and a positive --resolver-ttl, or neither")
     if flags["resolver-prefix"] and not flags["advertise-client-url"]:
         raise Failure("--resolver-prefix needs an --advertise-client-url to register")
+    if flags["client-crl-file"] and not flags["trusted-ca-file"]:
+        raise Failure("--client-crl-file needs --trusted-ca-file, or clients show no certificate")
     secure = any(flags[name] for name in ("cert-file", "key-file", "trusted-ca-file", "auto-tls"))
     config = ServerConfig(
         **{name.replace("-", "_"): flags[name] for name in _LIKE_A_MEMBER.split()},
         listen_client_urls=(_address(flags, secure=secure),),
         listen_metrics_urls=parse_urls(flags["metrics-addr"]) if flags["metrics-addr"] else (),
-        client_crl_file=flags["client-crl-file"] if flags["trusted-ca-file"] else "",
+        client_crl_file=flags["client-crl-file"],
         cipher_suites=tuple(flags["listen-cipher-suites"]),
         max_request_bytes=max(7 << 19, flags["max-send-bytes"]),  # gRPC's limit of 4 MiB
     )
     check_tls(config)
     return config
+
+
+def _resolver_password(flags: Flags) -> str:
+    user, file = flags["resolver-user"], flags["resolver-password-file"]
+    if bool(user) != bool(file):
+        raise Failure("set both --resolver-user and --resolver-password-file, or neither")
+    if user and not flags["resolver-prefix"]:
+        raise Failure("--resolver-user needs a --resolver-prefix")
+    return Path(file).read_text().rstrip("\r\n") if file else ""
 
 
 def _dialing(flags: Flags) -> Credentials | None:

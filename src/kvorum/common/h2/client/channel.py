@@ -173,6 +173,16 @@ class Channel:
         conn = self._ready() or await self._connection(None)
         return StreamCall(conn, self._blocks.get(path, metadata, None))
 
+    async def stream_unless_full(self, path: str, metadata: Metadata) -> StreamCall | None:
+        """Like `stream`, but return None instead of waiting for another call to end."""
+        conn = self._ready() or await self._connection(None, even_if_full=True)
+        return None if conn.full else StreamCall(conn, self._blocks.get(path, metadata, None))
+
+    @property
+    def is_full(self) -> bool:
+        """Whether as many calls are open as the server allows."""
+        return self._link is not None and self._link.core.usable and self._link.core.full
+
     async def close(self) -> None:
         """Cancel all calls, and close the connection."""
         self._closed = True
@@ -198,7 +208,9 @@ class Channel:
         core = link.core
         return core if core.usable and core.settled and not core.full else None
 
-    async def _connection(self, deadline: float | None) -> ClientConnection:
+    async def _connection(
+        self, deadline: float | None, *, even_if_full: bool = False
+    ) -> ClientConnection:
         """Wait for a connection that can accept a call. Raises RpcError if there is none before
         ``deadline``, or as soon as an attempt to connect fails."""
         while True:
@@ -206,7 +218,7 @@ class Channel:
                 raise RpcError(Code.CANCELLED, "the channel is closed", unprocessed=True)
             core = self._link.core if self._link is not None else None
             if core is not None and core.usable:
-                if core.settled and not core.full:
+                if core.settled and (even_if_full or not core.full):
                     return core
             elif self._connecting is None:
                 self._connect()
