@@ -200,6 +200,21 @@ def test_progress_asked_of_a_full_sink_follows_later_once(kit: Kit) -> None:
 # Ends and bounds
 
 
+def test_many_watchers_are_removed_in_steps(kit: Kit) -> None:
+    leaving, staying, step = kit.client(), kit.client(), kit.hub.limits.closing_watchers
+    for number in range(3 * step):
+        leaving.watch(b"%d" % number, start_revision=number % 3 * 50)
+    staying.watch(b"0")
+    leaving.stream.close()
+    assert kit.hub.watcher_total == 2 * step + 1
+    kit.put(b"0")
+    assert kit.hub.sync_step()
+    assert kit.hub.watcher_total == step + 1
+    assert not kit.hub.sync_step()
+    assert kit.hub.watcher_total == 1
+    assert staying.read()[-1].events
+
+
 def test_close_forgets_everything(kit: Kit) -> None:
     client = kit.client(room=3)
     client.watch(b"a")  # will be blocked

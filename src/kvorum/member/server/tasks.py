@@ -70,6 +70,10 @@ class Tasks:
         async def guarded() -> None:
             try:
                 await work
+            except asyncio.CancelledError:
+                # A canceled task keeps the traceback, and through it the request, in a reference
+                # cycle. The garbage collector counts objects, not bytes, so it would come too late.
+                pass
             except EtcdError as error:
                 fail(caller, error)
             except Exception as error:

@@ -292,6 +292,15 @@ class Call(Stream):
         self.settle()
         self._drop_inbox()
 
+    def charge(self, size: int) -> None:
+        """Count this unary call as ``size`` bytes larger, because it takes long to execute. Its
+        client then cannot queue as many such calls ahead of everybody else's."""
+        if self.cost:
+            size = min(size, self._server.limits.max_under_way)
+            self.cost += size
+            self._server.under_way += size
+            self._server.service.under_way += size
+
     def settle(self) -> None:
         """Exclude this call from the total size of unanswered ones, above which the connection's
         input waits (``Limits.max_under_way``). This happens when the call ends. Handlers that wait
@@ -322,8 +331,11 @@ class Call(Stream):
         self._cancelled()
 
     def _cancelled(self) -> None:
-        if self.on_cancel is not None:
-            self._tell(self.on_cancel)
+        # The callbacks usually refer to this call, and a cycle would keep its request in memory.
+        on_cancel, self.on_cancel = self.on_cancel, None
+        self.on_message = self.on_end = self.on_writable = None
+        if on_cancel is not None:
+            self._tell(on_cancel)
 
     def drained(self) -> None:
         if self.on_writable is not None and not self._done:

@@ -59,6 +59,9 @@ from kvorum.member.server.kv.validate import (
 )
 from kvorum.member.server.server import Server
 
+KEY_COST: Final = 256
+"""Each key that a write has to visit counts as this many bytes of its request. So a connection has
+at most 32,768 such keys in the log ahead of other clients, which take about 20 ms."""
 FIRST_CHUNK: Final = 10
 """Number of pairs in the first chunk of a RangeStream. The size of later chunks grows towards
 ``--max-request-bytes``."""
@@ -203,12 +206,13 @@ class KVService:
         # The quota is not checked, because clients free space with deletes.
         check_delete(request)
         if request.range_end:
-            self._check_effort([(DELETE, request, 0)])
+            self._check_effort(call, [(DELETE, request, 0)])
         self._proposer.propose("delete_range", request, call)
 
-    def _check_effort(self, steps: Steps) -> None:
+    def _check_effort(self, call: Call, steps: Steps) -> None:
         # The index is replaced when a leader has sent its database.
-        check_effort(steps, self._store.index.width, self._store.size_of)
+        keys = check_effort(steps, self._store.index.width, self._store.size_of)
+        call.charge(keys * KEY_COST)
 
     def _check_lease(self, request: pb.PutRequest) -> None:
         if not self._lessor.has_room(LeaseID(request.lease), request.key, MAX_ATTACHED):
@@ -219,7 +223,7 @@ class KVService:
         if not (self._quota.ample or self._no_space.lets_in(call, txn_cost(steps))):
             return
         check_txn(steps, self._max_txn_ops)
-        self._check_effort(steps)
+        self._check_effort(call, steps)
         for kind, step, _ in steps:
             if kind == PUT and step.lease:
                 self._check_lease(step)

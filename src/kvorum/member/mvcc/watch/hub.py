@@ -111,6 +111,7 @@ class WatchHub:
         self._future = Positions()
         self._laggards = Laggards()
         self._ready: deque[WatchStream] = deque()
+        self._closing: deque[WatchStream] = deque()
         self._progress = ProgressClock(self.limits.progress_interval, self._chance)
 
     @property
@@ -308,6 +309,19 @@ class WatchHub:
             self._end(watcher)
         watcher.enter(WatcherState.CLOSED)
 
+    def remove_stream(self, stream: WatchStream) -> None:
+        """Remove a stream that was closed. If it has many watchers, `sync_step` removes the rest,
+        and until then, its sink may still be sent events."""
+        self.streams.discard(stream)
+        self._discard_some(stream)
+        if stream.watchers:
+            self._closing.append(stream)
+            self._wake_owner()
+
+    def _discard_some(self, stream: WatchStream) -> None:
+        for _ in range(min(len(stream.watchers), self.limits.closing_watchers)):
+            self.discard(stream.watchers.popitem()[1])
+
     def _take_out(self, watcher: Watcher) -> None:
         """Remove a watcher from the group that corresponds to its state."""
         state = watcher.state
@@ -376,6 +390,10 @@ class WatchHub:
 
         After a CorruptRecord, no watcher has missed anything, and the step can be repeated.
         """
+        if self._closing:
+            self._discard_some(self._closing[0])
+            if not self._closing[0].watchers:
+                self._closing.popleft()
         self._unblock()
         if self._laggards.size:
             # Handle watchers with compacted history first, because there is nothing to read for
@@ -384,7 +402,7 @@ class WatchHub:
                 self._cancel_compacted()
             else:
                 self._catch_up()
-        self._owner_awake = bool(self._laggards.size or self._ready)
+        self._owner_awake = bool(self._laggards.size or self._ready or self._closing)
         return self._owner_awake
 
     def _unblock(self) -> None:

@@ -181,10 +181,7 @@ class WatchStream:
         if self.closed:
             return
         self.closed = True
-        for watcher in self.watchers.values():
-            self._hub.discard(watcher)
-        self.watchers.clear()
-        self._hub.streams.discard(self)
+        self._hub.remove_stream(self)
 
     def break_off(self) -> None:
         """End the call with an error. The hub has already removed the stream and its watches."""

@@ -114,6 +114,8 @@ class WatchLimits(NamedTuple):
     If a sink is full again after a few messages, there must be no need to go through all watchers
     that wait for it.
     """
+    closing_watchers: int = 256
+    """How many watchers of a closed stream are removed in one step, which takes about 2 ms."""
     control_backlog: int = 16384
     """How many replies a stream can send while its sink is not writable. This is about 1 MiB.
 

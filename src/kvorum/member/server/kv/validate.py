@@ -92,10 +92,11 @@ def check_txn(steps: Steps, max_ops: int) -> None:
 
 def check_effort(
     steps: Steps, width: Callable[[bytes, bytes], int], size: Callable[[bytes], int]
-) -> None:
-    """Raise one of the errors in `refusals` if the transaction would keep all other clients waiting
-    for too long, because writes cannot be interrupted. ``width`` returns the number of keys in a
-    range, and ``size`` the size of a key's current record in bytes."""
+) -> int:
+    """Return how many keys the transaction compares or deletes. Raise one of the errors in
+    `refusals` if it would keep all other clients waiting for too long, because writes cannot be
+    interrupted. ``width`` returns the number of keys in a range, and ``size`` the size of a key's
+    current record in bytes."""
     compared = compared_bytes = deleted = kept = 0
     for kind, request, _ in steps:
         # Each of these checks ends the loop early, because the loop itself can take long.
@@ -118,6 +119,7 @@ def check_effort(
                     raise TooManyCompared
                 if compared_bytes > MAX_BYTES:
                     raise TooLargeCompares
+    return compared + deleted
 
 
 class _Written:

@@ -1,0 +1,61 @@
+"""Requests that are cheap to send, and expensive to serve."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import tracemalloc
+from pathlib import Path
+
+from support.embedded import serving, story
+from support.loops import until
+from support.rpc import DELETE_RANGE, TXN, rpc_of
+
+from kvorum.common.pb import etcdserverpb as pb
+
+USER_ADD, USER_GRANT = (
+    rpc_of("Auth", name, f"Auth{name}") for name in ("UserAdd", "UserGrantRole")
+)
+
+
+@story
+async def test_a_client_has_few_expensive_writes_in_the_log(tmp_path: Path) -> None:
+    """Deleted keys stay in the index for a while, and each delete has to visit them."""
+    async with serving(tmp_path) as (member, client):
+        for start in range(0, 10_000, 100):
+            puts = [pb.PutRequest(key=b"k%d" % n) for n in range(start, start + 100)]
+            await client.call(TXN, success=[pb.RequestOp(request_put=put) for put in puts])
+        await client.call(DELETE_RANGE, key=b"k", range_end=b"l")
+        waiting, most = member.server.consensus.proposer.waiting, 0
+        deletes = asyncio.gather(
+            *(client.call(DELETE_RANGE, key=b"k", range_end=b"l") for _ in range(100))
+        )
+        while not deletes.done():
+            most = max(most, len(waiting))
+            await asyncio.sleep(0)
+        assert 0 < most <= 5
+
+
+@story
+async def test_canceled_logins_are_freed_without_the_garbage_collector(tmp_path: Path) -> None:
+    async with serving(tmp_path) as (member, client):
+        await client.call(USER_ADD, name="root", password="password")
+        await client.call(USER_GRANT, user="root", role="root")
+        await client.call(rpc_of("Auth", "AuthEnable"))
+        passwords = member.server.users.logins.passwords
+        passwords._nobody = passwords._nobody.replace(b"%02d" % passwords.cost, b"11", 1)
+        gc.disable()
+        tracemalloc.start()
+        try:
+            for _ in range(10):
+                login = client.call(rpc_of("Auth", "Authenticate"), password="x" * (1 << 20))
+                task = asyncio.ensure_future(login)
+                await until(lambda: passwords._wanted)
+                task.cancel()
+                await until(lambda: not passwords._wanted)
+            own = [tracemalloc.Filter(True, "*/kvorum/member/*", all_frames=True)]
+            kept = sum(one.size for one in tracemalloc.take_snapshot().filter_traces(own).traces)
+        finally:
+            tracemalloc.stop()
+            gc.enable()
+        assert kept < 2 << 20
