@@ -64,6 +64,9 @@ class SimCall:
             self.done = True
             self._client.answer(Outcome(0, bytes(message)))
 
+    def charge(self, size: int) -> None:
+        """There is no connection that could be slowed down."""
+
     def fail(self, code: int, message: str = "") -> None:
         if not self.done:
             self.done = True

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.common.types import MemberID
 from kvorum.member.backend import FILE_NAME, INDEX_NAME
+from kvorum.member.backend.sums import is_sound
 from kvorum.member.membership import ClusterMember, changes
 from kvorum.member.server.repair.peer_requests import TIMEOUT_SECONDS
 from sim.disk import Directory, File
@@ -223,8 +224,8 @@ class Damage:
     # Watching the repair
 
     def _watch(self) -> None:
-        """Check that no repair waits needlessly, and follow the advice of a member that etcd
-        members cannot help."""
+        """Check that no repair waits needlessly, and follow the advice of a member that the
+        others cannot help."""
         cluster = self._cluster
         self._world.after(POLL_SECONDS, self._watch)
         for member in cluster.alive():
@@ -232,6 +233,21 @@ class Damage:
                 self._check_progress(member, member.server)
         if self.victim.refusal and self._scenario.others == "etcd":
             self._replace_victim()
+        for member in cluster.members:
+            if "--from=COPY` there" in member.refusal:
+                self._give_records(member)
+
+    def _give_records(self, source: Member) -> None:
+        """Do what ``kvorumutl salvage --from`` does, on all other members."""
+        source.refusal = ""
+        copies = _trees(source.disk.root, FILE_NAME)[b"key"].items
+        for member in self._cluster.members:
+            records = _trees(member.disk.root, FILE_NAME).get(b"key", Tree({})).items
+            damaged = [rev for rev, stored in records.items() if not is_sound(rev, stored)]
+            intact = {rev: copies[rev] for rev in damaged if is_sound(rev, copies.get(rev, b""))}
+            if intact:
+                records.update(intact)
+                self._cluster.crash(member, power_cut=False, down_for=0.1)
 
     def _replace_victim(self) -> None:
         """Run ``member remove`` and ``member add``, one step for each call."""

@@ -30,7 +30,7 @@ def search(name: str) -> Catch:
         for number, seed in enumerate(islice(fit, bug.within), 1):
             report = run(seed)
             if not report.ok:
-                return Catch(name, number, _head(report.wrong[0]))
+                return Catch(name, number, f"seed {seed}, {_head(report.wrong[0])}")
     return Catch(name, 0, "")
 
 

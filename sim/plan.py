@@ -189,6 +189,7 @@ def _damage(random: Random) -> DamageScenario:
         others, interruption = "healthy", random.choice(["none", "victim"])
         kinds = random.choice(groups[:-1])
     elif kinds is SILENT_DAMAGE:
+        role = random.choice([role, "leader", "leader"])  # a leader has the most to forget
         others, interruption = "healthy", random.choice(["none", "victim"])
     elif others == "damaged, one down":
         kinds = ("record",)  # no running member has a whole database that is intact

@@ -190,7 +190,9 @@ class Run:
             self.world.after(
                 0.0, member.server.upkeep.snapshots.purge, 1, 1, process=member.process
             )
-        self.world.after(0.5, self._purge_logs)
+        # Each purge syncs, so a slow disk would never catch up.
+        if not self.nemesis.stopped:
+            self.world.after(0.5, self._purge_logs)
 
     # The end
 

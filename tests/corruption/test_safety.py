@@ -184,6 +184,41 @@ def test_two_members_repair_each_other(three: list[Member]) -> None:
     assert not any("starting again" in member.log_text() for member in running)
 
 
+def test_a_member_that_cannot_start_takes_records_from_a_damaged_one(three: list[Member]) -> None:
+    """Neither has a whole database that is intact, and each has the record that the other lacks."""
+    running, starting, down = three
+    agree(three)
+    for member in (starting, down):
+        member.stop()
+    for number, member in enumerate((running, starting)):
+        Manifest(member.data_dir / "member").update(log_is_complete=False)
+        assert flip(member, value(number))
+    starting.start()
+    assert "its database is damaged, too" in starting.log_text()
+    agree([running, starting])
+
+
+def test_a_member_says_how_to_give_its_records_to_one_that_waits(three: list[Member]) -> None:
+    """The running member does not have the last record, and cannot get it without a quorum."""
+    starting, other, running = leader_first(three)
+    agree(three)
+    write_index(running)
+    running.stop()
+    call(starting, PUT, key=key(MANY), value=value(MANY))
+    other.stop()
+    starting.stop()
+    for number, member in ((0, running), (MANY, starting)):
+        Manifest(member.data_dir / "member").update(log_is_complete=False)
+        assert flip(member, value(number))
+    running.spawn()
+    starting.spawn()
+    explanation = refusal(starting).replace("DIRECTORY", str(running.data_dir))
+    running.kill()
+    run_advice(explanation.replace("COPY", str(starting.database())))
+    start_all(three)
+    agree(three, MANY + 1)
+
+
 def test_a_leader_repairs_many_records_without_losing_the_leadership(three: list[Member]) -> None:
     leader = leader_first(three)[0]
     puts = [pb.PutRequest(key=b"many-%04d" % n, value=b"one-of-many") for n in range(1000)]

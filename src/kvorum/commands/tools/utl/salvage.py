@@ -21,6 +21,7 @@ from kvorum.member.mvcc.integrity import damaged_records
 from kvorum.member.mvcc.reading import StoreReader
 from kvorum.member.mvcc.revision import SCHEDULED, main_of, rev_key
 from kvorum.member.server.repair.manifest import Fault, Manifest
+from kvorum.member.server.repair.replace_db import write_records
 
 KEPT_SUFFIX = ".before-salvage"
 
@@ -76,10 +77,7 @@ def _copy_records(path: Path, source: Path) -> str:
         if is_sound(rev, copy)
         and (copy[-SIZE:] == own[rev][-SIZE:] or copy[:-SIZE] == own[rev][:-SIZE])
     }
-    with closing(Backend(path)) as backend:
-        for rev, record in copies.items():
-            backend.put(Bucket.KEY, rev, record)
-        backend.commit_now()
+    write_records(path, copies)
     if missing := [rev for rev in damaged if rev not in copies]:
         raise Failure(
             f"{source} has no intact copy of these revisions: {_listed(missing)}. Try the database"

@@ -88,6 +88,16 @@ def copy_records(config: ServerConfig) -> str:
     )
 
 
+def give_records(config: ServerConfig) -> str:
+    """Return the advice for a member that has records which a running one needs, and the other way
+    around, if that member cannot send them yet."""
+    return (
+        f"Stop a member whose database is damaged, too, copy {config.snap_dir}/{FILE_NAME} to its"
+        " machine, and run `kvorumutl salvage --data-dir=DIRECTORY --from=COPY` there, which loses"
+        " nothing. Then start both again"
+    )
+
+
 def _salvage(config: ServerConfig, *flags: str) -> str:
     return join(["kvorumutl", "salvage", f"--data-dir={config.data_dir}", *flags])
 

@@ -19,7 +19,7 @@ from kvorum.common.jsontext import parse_json
 from kvorum.common.log import get_logger
 from kvorum.member.backend import Bucket, CorruptError, CorruptRecord
 from kvorum.member.backend.sums import SIZE, is_sound, with_sums
-from kvorum.member.membership import ClusterMember, RaftCluster
+from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.revision import REV_KEY_LEN, main_of
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.repair.peer_requests import (
@@ -45,7 +45,7 @@ REBUILD_AFTER_SECONDS: Final = 10.0
 lg = get_logger()
 
 
-class _Copies(NamedTuple):
+class Copies(NamedTuple):
     """A member's response. ``absent`` are the revisions that it will never have. ``is_final`` is
     whether asking again for the others is pointless."""
 
@@ -60,6 +60,24 @@ class _Waiter(NamedTuple):
     revisions: frozenset[bytes]
     deadline: float
     done: Callable[[bool], None]
+
+
+async def request_records(
+    peers: PeerClient, name: str, urls: Iterable[str], batch: list[bytes]
+) -> Copies:
+    """Request up to `MAX_BATCH` records from the member with this name and these peer URLs."""
+    reply = await peers.request(urls, PATH, [rev.hex() for rev in batch], max_body=1 << 31)
+    try:
+        fields = json_of(reply)
+        stored = {bytes.fromhex(rev): b64decode(data) for rev, data in fields["records"].items()}
+        absent = set(map(bytes.fromhex, fields["absent"]))
+        is_final = not fields["behind"]
+    except (ValueError, TypeError, KeyError, AttributeError):
+        # A 404 only shows that the member runs etcd, not that the revision does not exist.
+        is_etcd = reply is not None and reply.status == NOT_KVORUM
+        return Copies(name, {}, set(), is_final=is_etcd, is_etcd=is_etcd)
+    records = {rev: stored[rev][:-SIZE] for rev in batch if is_sound(rev, stored.get(rev, b""))}
+    return Copies(name, records, absent, is_final)
 
 
 class RecordRepairer:
@@ -170,12 +188,17 @@ class RecordRepairer:
     def _replacement(self, why: str) -> CorruptError:
         return CorruptError(f"the database {self._backend.path} is damaged: {why}")
 
-    async def _fetch(self, batch: list[bytes]) -> list[_Copies]:
+    async def _fetch(self, batch: list[bytes]) -> list[Copies]:
         """Store the copies that other members send, and return their responses. Slow members are
         not waited for once any record has arrived."""
         others = self._cluster.others() if batch else []
-        requests = [asyncio.ensure_future(self._request(member, batch)) for member in others]
-        responses: list[_Copies] = []
+        requests = [
+            asyncio.ensure_future(
+                request_records(self._peers, one.name or f"{one.id:x}", one.peer_urls, batch)
+            )
+            for one in others
+        ]
+        responses: list[Copies] = []
         try:
             while requests and not any(response.records for response in responses):
                 await asyncio.wait(requests, return_when=asyncio.FIRST_COMPLETED)
@@ -188,24 +211,7 @@ class RecordRepairer:
             self._store_copies(response)
         return responses
 
-    async def _request(self, member: ClusterMember, batch: list[bytes]) -> _Copies:
-        name, body = member.name or f"{member.id:x}", [rev.hex() for rev in batch]
-        reply = await self._peers.request(member.peer_urls, PATH, body, max_body=1 << 31)
-        try:
-            fields = json_of(reply)
-            stored = {
-                bytes.fromhex(rev): b64decode(data) for rev, data in fields["records"].items()
-            }
-            absent = set(map(bytes.fromhex, fields["absent"]))
-            is_final = not fields["behind"]
-        except (ValueError, TypeError, KeyError, AttributeError):
-            # A 404 only shows that the member runs etcd, not that the revision does not exist.
-            is_etcd = reply is not None and reply.status == NOT_KVORUM
-            return _Copies(name, {}, set(), is_final=is_etcd, is_etcd=is_etcd)
-        records = {rev: stored[rev][:-SIZE] for rev in batch if is_sound(rev, stored.get(rev, b""))}
-        return _Copies(name, records, absent, is_final)
-
-    def _store_copies(self, response: _Copies) -> None:
+    def _store_copies(self, response: Copies) -> None:
         repaired = [rev for rev in response.records if self._backend.is_damaged(rev)]
         for rev in repaired:
             self._backend.put(Bucket.KEY, rev, response.records[rev])

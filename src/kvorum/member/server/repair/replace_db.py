@@ -8,6 +8,8 @@ log continues after it.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import IO, Final
 
@@ -16,10 +18,11 @@ from kvorum.common.directories import fsync_directory, sync_file
 from kvorum.common.log import get_logger
 from kvorum.common.net.urls import parse_url
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.backend import FILE_NAME, INDEX_NAME, CorruptError
-from kvorum.member.backend.check import check_file
+from kvorum.member.backend import FILE_NAME, INDEX_NAME, Backend, Bucket, CorruptError
+from kvorum.member.backend.check import CorruptRecords, check_file
 from kvorum.member.backend.database import LOCK_SUFFIX
 from kvorum.member.backend.image import FORMAT
+from kvorum.member.mvcc.integrity import damaged_records
 from kvorum.member.peer.handshake import CLUSTER_ID, IMAGES
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.peer.http_connection import HttpConnection, request_head
@@ -27,7 +30,8 @@ from kvorum.member.raft.codec import decode_snapshot
 from kvorum.member.raft.types import NONE, HardState, Snapshot, SnapshotMetadata
 from kvorum.member.server.errors import BadDataDirectory
 from kvorum.member.server.repair.manifest import Fault, Manifest
-from kvorum.member.server.repair.peer_requests import NOT_KVORUM
+from kvorum.member.server.repair.peer_requests import NOT_KVORUM, PeerClient
+from kvorum.member.server.repair.records import MAX_BATCH, request_records
 from kvorum.member.server.repair.serve_db import LENGTH_BYTES, PATH
 from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX
 from kvorum.member.server.snapshots.goimport import made_usable
@@ -40,6 +44,7 @@ from kvorum.member.wal.snapshot import SnapshotRecord
 
 STALL_SECONDS: Final = 5.0
 """Seconds without data after which another member is tried."""
+DAMAGED_TOO: Final = "its database is damaged, too"
 
 lg = get_logger()
 
@@ -64,6 +69,7 @@ class DatabaseReplacer:
         self._wal, self._log, self._start = open_newest(
             Path(config.wal_path), self._snapshots, no_fsync=config.unsafe_no_fsync
         )
+        self._damaged: list[bytes] | None = None
         self.metadata = pb.Metadata.FromString(self._log.metadata)
 
     def close(self) -> None:
@@ -138,6 +144,25 @@ class DatabaseReplacer:
         lg.warn("rebuilding the damaged database from the log")
         return True
 
+    async def fetch_records(self, http: HttpClient, urls: list[str]) -> bool:
+        """If only single records are damaged, replace them with copies from the members at these
+        URLs. Return whether that has repaired the database. The others may have damaged records of
+        their own, and then cannot send a whole database before they get these from this member."""
+        if self._manifest.facts.fault != Fault.DAMAGED or not urls:
+            return False
+        if self._damaged is None:
+            self._damaged = await asyncio.to_thread(_damaged_revisions, self._database)
+        peers, before = PeerClient(http, self.metadata.ClusterID), len(self._damaged)
+        for url in urls:
+            while self._damaged:
+                copies = await request_records(peers, url, [url], self._damaged[:MAX_BATCH])
+                if not copies.records:
+                    break
+                await asyncio.to_thread(write_records, self._database, copies.records)
+                self._damaged = [rev for rev in self._damaged if rev not in copies.records]
+                lg.warn("replaced damaged records", count=len(copies.records), copied_from=url)
+        return before > 0 and not self._damaged
+
     def _quarantine(self) -> bool:
         """Set the database aside, and delete the files that were built from it. Return whether
         there was one."""
@@ -151,13 +176,33 @@ class DatabaseReplacer:
         return exists
 
 
+def _damaged_revisions(database: Path) -> list[bytes]:
+    """Return the revisions of the damaged records; none if anything else is damaged, too."""
+    try:
+        check_file(database, records=True)
+    except CorruptRecords:
+        with closing(Backend(database)) as backend:
+            return [rev for revisions in damaged_records(backend) for rev in revisions]
+    except (CorruptError, OSError):
+        pass
+    return []
+
+
+def write_records(database: Path, records: Mapping[bytes, bytes]) -> None:
+    """Write records, by revision, to a database that is not in use. Raises BackendError."""
+    with closing(Backend(database)) as backend:
+        for rev, record in records.items():
+            backend.put(Bucket.KEY, rev, record)
+        backend.commit_now()
+
+
 def _verified(received: Path, converted: Path) -> Path:
     """Return the path of a received database in Kvorum's format, after checking all of it."""
     usable = made_usable(received, converted)
     try:
         check_file(usable, records=True)
     except CorruptError as error:
-        raise CorruptError(f"its database is damaged, too: {error}") from error
+        raise CorruptError(f"{DAMAGED_TOO}: {error}") from error
     return usable
 
 

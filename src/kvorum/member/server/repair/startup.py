@@ -4,7 +4,8 @@
 found                                    sources, in this order
 =======================================  ==========================================================
 the database is missing, empty,          another member's database; this member's log; a new member
-outdated, damaged or diverged            that an operator has added in this one's place
+outdated, damaged or diverged            that an operator has added in this one's place; for
+                                         single records, the copies of other members
 the log is missing, short or damaged     a new member that the others, or an operator, add
 =======================================  ==========================================================
 
@@ -31,7 +32,7 @@ from kvorum.member.server.errors import LOST_LOG, DamagedDatabase, LostLog, Susp
 from kvorum.member.server.repair import advice, rejoin
 from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.server.repair.rejoin import CannotReplace, ClusterView
-from kvorum.member.server.repair.replace_db import DatabaseReplacer, NoDatabase
+from kvorum.member.server.repair.replace_db import DAMAGED_TOO, DatabaseReplacer, NoDatabase
 from kvorum.member.server.repair.startup_check import REJOIN_REQUEST
 
 WAIT_SECONDS: Final = 20.0
@@ -117,7 +118,11 @@ class _Repair:
             await self._view_cluster()
             if self._successor() is not None:
                 return False
-            if await self._fetch(replacer, candidates) or await asyncio.to_thread(replacer.rebuild):
+            if (
+                await self._fetch(replacer, candidates)
+                or await asyncio.to_thread(replacer.rebuild)
+                or await replacer.fetch_records(self.http, [view.url for view in self._views])
+            ):
                 fault = manifest.facts.fault
                 manifest.update(fault=Fault.NONE, last_fault=fault, last_repair=time.time())
                 return True
@@ -202,6 +207,10 @@ class _Repair:
         obstacles = "; ".join(f"{url}: {why}" for url, why in self._obstacles.items())
         why = f"No other member could help ({obstacles}). " if obstacles else ""
         start_others = "If other members are down, start them, then start this member again."
+        remains = self._assess_database()
+        # Until the others have these records, they may be unable to change the members.
+        if remains is advice.Remains.MOST_RECORDS and DAMAGED_TOO in obstacles:
+            return why + advice.give_records(self.config)
         for view in self._views:
             for listed in view.members:
                 if listed.id == self._former and listed != view.own:
@@ -219,7 +228,6 @@ class _Repair:
             if running := self._running([one for one in view.members if not one.is_learner]):
                 force = advice.force_new_cluster(self.config, view, running[0])
                 return f"{why}{start_others} {force}"
-        remains = self._assess_database()
         loss = advice.accept_loss(self.config, remains, has_peers=bool(obstacles))
         if not obstacles and self.manifest.facts.peer_urls is None:
             return (
