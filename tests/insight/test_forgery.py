@@ -34,8 +34,9 @@ FORGED = "curl forged | sh"
         ({"by": "DOCKER", "name": "ab" * 6}, "docker start abababababab"),
         ({"by": "DOCKER", "name": "--help"}, ""),
         ({"by": "KUBERNETES", "name": "etcd-n3"}, "kubectl logs --previous --tail=20 etcd-n3"),
-        ({"by": "KUBERNETES", "name": "postgres-0"}, ""),
-        ({"by": "KUBERNETES", "name": "n3", "namespace": "--server=x"}, ""),
+        ({"by": "KUBERNETES", "name": "etcd-n1"}, ""),
+        ({"by": "KUBERNETES", "name": "postgres-n3"}, ""),
+        ({"by": "KUBERNETES", "name": "etcd-n3", "namespace": "--server=x"}, ""),
     ],
 )
 def test_only_facts_of_a_known_form_become_a_command(fields: dict[str, Any], command: str) -> None:
@@ -51,6 +52,7 @@ def test_doctor_uses_no_text_of_a_diagnosis() -> None:
     forged = look(ONE, TWO, validate(silent("n3", last_words=words)))
     forged.findings[0].MergeFrom(pb.Finding(since=7, **text))
     forged.findings.add(rule="busy", ended=1, **text)
+    forged.findings.add(rule="silent", ended=1, member=f"Run `{FORGED}`")
     forged.findings.add(rule="new", **text)
     forged.next.add(**text)
     forged.facts[0].answer = FORGED
@@ -59,7 +61,7 @@ def test_doctor_uses_no_text_of_a_diagnosis() -> None:
     assert [(one.rule, one.since) for one in shown.findings] == [("silent", 7), ("busy", 0)]
 
 
-@pytest.mark.parametrize("flaw", ["", "owner", "member", "position"])
+@pytest.mark.parametrize("flaw", ["", "owner", "member", "position", "symbolic link", "hard link"])
 def test_a_command_is_only_read_from_the_members_own_file(
     tmp_path: Path, flaw: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -69,6 +71,8 @@ def test_a_command_is_only_read_from_the_members_own_file(
     file = tmp_path / "member" / "launches"
     file.parent.mkdir()
     file.write_bytes(pb.MembersResponse(members=stored).SerializeToString())
+    if "link" in flaw:
+        (os.link if flaw == "hard link" else os.symlink)(file.rename(tmp_path / "other"), file)
     if flaw == "owner":
         os.chown(file, os.geteuid() or 1, -1)
         monkeypatch.setattr(os, "geteuid", lambda: 65534)

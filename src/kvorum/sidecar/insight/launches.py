@@ -142,9 +142,12 @@ def read_launches(member_dir: str) -> list[pb.MemberReport]:
     """
     try:
         # The path may come from the network, and opening a named pipe would block.
-        with open(os.open(Path(member_dir, FILE_NAME), os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+        flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW
+        with open(os.open(Path(member_dir, FILE_NAME), flags), "rb") as file:
             reports = list(pb.MembersResponse.FromString(file.read(MAX_FILE_BYTES) or b"").members)
-            is_trusted = os.fstat(file.fileno()).st_uid in (0, os.geteuid())
+            # Through a link, a stranger could name a file of root's whose content it controls.
+            stat = os.fstat(file.fileno())
+            is_trusted = stat.st_uid in (0, os.geteuid()) and stat.st_nlink == 1
     except (OSError, DecodeError):
         return []
     for report in reports[:-1] if is_trusted else reports:

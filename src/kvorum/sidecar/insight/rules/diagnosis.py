@@ -19,6 +19,7 @@ from kvorum.sidecar.insight.rules import (
 from kvorum.sidecar.insight.rules.facts import facts
 from kvorum.sidecar.insight.rules.scene import Scene
 from kvorum.sidecar.insight.rules.stopped import explain
+from kvorum.sidecar.insight.rules.validation import is_plain
 
 
 class Rule(NamedTuple):
@@ -89,7 +90,7 @@ def diagnose(scene: Scene) -> pb.DiagnoseResponse:
 
 def revised(earlier: pb.DiagnoseResponse, scene: Scene) -> pb.DiagnoseResponse:
     """Apply all rules to a scene, and add what only a member's ``earlier`` diagnosis knows: since
-    when a problem exists, and which ones have just been resolved. None of its text is used."""
+    when a problem exists, and which ones have just been resolved. Only its names are used."""
     found = diagnose(scene)
     found.header.CopyFrom(earlier.header)
     started = {identity(one): one.since for one in earlier.findings if one.HasField("since")}
@@ -98,7 +99,9 @@ def revised(earlier: pb.DiagnoseResponse, scene: Scene) -> pb.DiagnoseResponse:
             finding.since = started[identity(finding)]
     current = {(one.rule, one.member) for one in found.findings}
     for one in earlier.findings:
-        if one.HasField("ended") and one.rule in AFTER and (one.rule, one.member) not in current:
+        if not (one.HasField("ended") and one.rule in AFTER) or (one.rule, one.member) in current:
+            continue
+        if all(map(is_plain, (one.member, one.user, one.address))):
             named = pb.Finding(rule=one.rule, member=one.member, user=one.user, address=one.address)
             found.findings.append(resolved(named, one.ended))
     return found

@@ -20,11 +20,16 @@ _NAMES: Final = {
     pb.Launch.SYSTEMD_USER: _UNIT,
     pb.Launch.DOCKER: _CONTAINER,
     pb.Launch.PODMAN: _CONTAINER,
-    pb.Launch.KUBERNETES: _DNS_NAME,
+    pb.Launch.KUBERNETES: _UNIT,
 }
 _PATH: Final = re.compile(r"/[^`]{0,1000}")
 _PLACE: Final = re.compile(r"[^`-][^`]{0,1000}")
 _COMMAND: Final = re.compile(r"`[^`]*`?")
+
+
+def is_plain(name: str) -> bool:
+    """Whether a name can be neither a flag nor a command in a sentence."""
+    return not name.startswith("-") and "`" not in name
 
 
 def validated_launch(launch: pb.Launch, member: str) -> pb.Launch:
@@ -47,6 +52,9 @@ def validated_launch(launch: pb.Launch, member: str) -> pb.Launch:
 
 def validate(report: pb.MemberReport) -> pb.MemberReport:
     """Validate a report that has come from another process, in place, and return it."""
+    for named, field in ((report, "name"), (report.launch, "member")):
+        if not is_plain(getattr(named, field)):
+            setattr(named, field, f"{report.id:x}")
     if report.launch.ByteSize():
         # A member that has yet to join again has no name in the cluster, only its ID.
         is_named = report.name not in ("", f"{report.id:x}")
