@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+from contextlib import closing
 from itertools import count
 from time import monotonic
 
@@ -16,7 +17,9 @@ from proxy.proxy_kit import (
     eventually,
     front,
     metric,
+    prepare,
     proxy_for,
+    single,
     three,
     watchers,
 )
@@ -186,3 +189,31 @@ async def test_streams_outlast_a_time_without_a_quorum(members: MemberFactory) -
         await asyncio.to_thread(start_all, others)
         written = await caller.put(b"quiet")
         assert await quiet.revisions(written) == [written]
+
+
+@story
+async def test_a_dead_connection_to_the_only_member_is_replaced(members: MemberFactory) -> None:
+    member, relays = single(members), []
+
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
+            with closing(target):
+                while data := await source.read(1 << 16):
+                    target.write(data)
+
+        from_member, to_member = await asyncio.open_connection("127.0.0.1", member.client_port)
+        relays.append(writer.transport)
+        await asyncio.gather(copy(reader, to_member), copy(from_member, writer))
+
+    async with await asyncio.start_server(relay, "127.0.0.1", 0) as firewall:
+        endpoints = f"--endpoints=127.0.0.1:{firewall.sockets[0].getsockname()[1]}"
+        proxy = prepare(members, "grpc-proxy", endpoints).start()
+        async with Caller(proxy) as caller, Caller(member) as direct:
+            stream = await caller.watch(b"k")
+            await watchers(member, 1)
+            relays[0].pause_reading()  # type: ignore[attr-defined]
+            await eventually(lambda: "does not respond" in proxy.log_text(), "the detection")
+            assert await stream.revisions(await direct.put(b"k")) == [2]
+        proxy.kill()
+        for transport in relays:
+            transport.abort()

@@ -76,6 +76,23 @@ async def test_a_stranger_does_not_block_logins(members: MemberFactory) -> None:
 
 
 @story
+async def test_expensive_writes_do_not_delay_other_calls(members: MemberFactory) -> None:
+    """The member reads one of them at a time from their connection."""
+    member = single(members)
+    proxy = proxy_for(members, [member])
+    async with Caller(member) as direct, Caller(proxy) as stranger, Caller(proxy) as other:
+        for start in range(0, 10_000, 100):
+            puts = [{"request_put": {"key": b"k%d" % n}} for n in range(start, start + 100)]
+            await direct("Txn", success=puts)
+        unused = [{"request_delete_range": {"key": b"k", "range_end": b"l"}}] * 4
+        txns = [asyncio.ensure_future(stranger("Txn", failure=unused)) for _ in range(900)]
+        await txns[0]
+        await other("Range", key=b"k0")
+        assert sum(txn.done() for txn in txns) < 800
+        await asyncio.gather(*txns)
+
+
+@story
 async def test_a_request_with_too_many_parts_is_refused(
     members: MemberFactory, member: Member
 ) -> None:

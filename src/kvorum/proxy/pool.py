@@ -27,21 +27,31 @@ IDLE_SECONDS: Final = 30.0
 """After this long without calls, a connection is closed, unless it is the only one."""
 
 
-class _Connection:
+class Connection:
     """``calls`` has the path of each open call. ``starting`` counts those that wait to connect."""
 
-    def __init__(self, channel: Channel) -> None:
+    def __init__(self, channel: Channel, lane: object = None) -> None:
         self.channel = channel
+        self.lane = lane
         self.calls: dict[StreamCall, str] = {}
         self.starting = 0
         self.last_used = self._refilled = monotonic()
         self._resets = float(RESET_BURST)
 
+    @property
+    def is_busy(self) -> bool:
+        return bool(self.calls or self.starting)
+
     def has_room(self) -> bool:
+        """Whether a call may start. A stream stays free for a probe, unless there is only one."""
+        self._refill()
+        count = len(self.calls) + self.starting
+        return count + 2 <= self._resets and count < max(1, self.channel.max_streams - 1)
+
+    def _refill(self) -> None:
         now = monotonic()
         self._resets = min(RESET_BURST, self._resets + (now - self._refilled) * RESET_RATE)
         self._refilled = now
-        return len(self.calls) + self.starting + 1 <= self._resets and not self.channel.is_full
 
     async def start(self, path: str, metadata: Metadata) -> StreamCall | None:
         """Start a call. Return None if the member turns out to allow no more. Raises RpcError."""
@@ -56,7 +66,7 @@ class _Connection:
 
         def ended(code: int, message: str) -> None:
             del self.calls[stream]
-            self.has_room()  # refill first, so that this reset is not forgiven at once
+            self._refill()  # first, so that this reset is not forgiven at once
             self._resets -= not stream.rpc.peer_done
             self.last_used = monotonic()
             notify(code, message)
@@ -70,43 +80,53 @@ class Pool:
 
     def __init__(self, connect: Callable[[], Channel]) -> None:
         self._connect = connect
-        self._connections: list[_Connection] = []
+        self._connections: list[Connection] = []
 
-    @property
-    def is_busy(self) -> bool:
-        return any(one.calls or one.starting for one in self._connections)
+    def busy(self) -> list[Connection]:
+        return [one for one in self._connections if one.is_busy]
 
-    async def start(self, path: str, metadata: Metadata) -> StreamCall:
-        """Start a call, which may be canceled at any time. Raises RpcError."""
+    async def start(self, path: str, metadata: Metadata, lane: object = None) -> StreamCall:
+        """Start a call, which may be canceled at any time. Raises RpcError.
+
+        A member stops reading a connection whose calls are expensive, so those must not share one
+        with other clients' calls. Calls only share connections if they have the same ``lane``.
+        """
         while True:
-            if (stream := await self._with_room().start(path, metadata)) is not None:
+            connection = self._with_room(lane)
+            if (stream := await connection.start(path, metadata)) is not None:
                 return stream
+            if not connection.calls:  # the member allows no streams at all
+                raise RpcError(Code.UNAVAILABLE, "the member accepts no calls", unprocessed=True)
 
-    def _with_room(self) -> _Connection:
+    def _with_room(self, lane: object) -> Connection:
         for connection in reversed(self._connections):
-            if connection.has_room():
+            if connection.lane == lane and connection.has_room():
                 return connection
         if len(self._connections) >= MAX_CONNECTIONS:
             raise RpcError(Code.RESOURCE_EXHAUSTED, errors.RequestTooManyRequests.message)
-        self._connections.append(_Connection(self._connect()))
+        self._connections.append(Connection(self._connect(), lane))
         return self._connections[-1]
 
-    def fail_calls(self, message: str, *, only: str = "") -> None:
-        """End all calls with UNAVAILABLE, or ``only`` those with this path."""
+    def fail_calls(self, message: str, *, only: tuple[str, ...]) -> None:
+        """End calls with UNAVAILABLE, but ``only`` those whose paths have one of these ends."""
         for connection in self._connections:
             for stream, path in list(connection.calls.items()):
-                if only in ("", path):
+                if path.endswith(only):
                     stream.rpc.cancel(Code.UNAVAILABLE, message)
+
+    async def discard(self, connection: Connection, message: str) -> None:
+        """Close a connection. Its calls end with UNAVAILABLE and this message."""
+        if connection in self._connections:
+            self._connections.remove(connection)
+        for stream in list(connection.calls):
+            stream.rpc.cancel(Code.UNAVAILABLE, message)
+        await connection.channel.close()
 
     async def close_idle(self) -> None:
         for one in self._connections[1:]:
-            if not (one.calls or one.starting) and monotonic() - one.last_used > IDLE_SECONDS:
-                self._connections.remove(one)
-                await one.channel.close()
+            if not one.is_busy and monotonic() - one.last_used > IDLE_SECONDS:
+                await self.discard(one, "")
 
     async def close(self, message: str) -> None:
-        """Close all connections. Their calls end with UNAVAILABLE and this message."""
-        self.fail_calls(message)
-        connections, self._connections = self._connections, []
-        for connection in connections:
-            await connection.channel.close()
+        for connection in list(self._connections):
+            await self.discard(connection, message)

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from os import fsencode
 from typing import Any, Final, NamedTuple
 
@@ -30,7 +31,7 @@ from kvorum.member.server.tasks import Work
 from kvorum.member.server.users import passwords
 from kvorum.proxy import namespace
 from kvorum.proxy.cache import Cache
-from kvorum.proxy.messages import MAX_REQUEST_PARTS, Rewriter, parts
+from kvorum.proxy.messages import FEW_PARTS, MAX_REQUEST_PARTS, Rewriter, parts
 from kvorum.proxy.resolver import Resolver
 from kvorum.proxy.shared_calls import SharedCalls
 from kvorum.proxy.upstream import NEEDS_LEADER, Upstream
@@ -45,6 +46,8 @@ MAX_WAITING: Final = 100_000
 MAX_HASHING: Final = 8
 """How many calls with a password a member gets at a time. It queues them per connection, so a long
 queue there would make all clients wait for one."""
+RANGE_LANES: Final = 7
+"""How many connections carry the writes that `_writes_ranges` selects."""
 
 _WITH_KEYS: Final = (".KV", ".Lease", ".Lock", ".Election")
 _SERVICES: Final = (*_WITH_KEYS, ".Watch", ".Cluster", ".Maintenance", ".Auth")
@@ -147,7 +150,8 @@ class Proxy:
         if in_order and path == TXN.path:
             await self._rewriter.rewrite(parts(request, MAX_REQUEST_PARTS), _linearize, client)
         message = await self._encode(rpc, request, client)
-        ask = partial(self.upstream.ask, path, message, metadata)
+        lane = hash(client) % RANGE_LANES if _writes_ranges(path, request) else None
+        ask = partial(self.upstream.ask, path, message, metadata, lane=lane)
         is_cached = path == RANGE.path and request.serializable
         try:
             raw = await (self.cache.read((message, metadata), request, ask) if is_cached else ask())
@@ -187,6 +191,16 @@ class Proxy:
             call.send(await renewal())
 
         return reply
+
+
+def _writes_ranges(path: str, request: Any) -> bool:
+    """Whether a request may delete or compare many keys, which a member counts as expensive."""
+    if path not in (DELETE.path, TXN.path):
+        return False
+    found = list(islice(parts(request), FEW_PARTS))
+    return len(found) == FEW_PARTS or any(
+        getattr(part, "range_end", b"") and not isinstance(part, pb.RangeRequest) for part in found
+    )
 
 
 def _linearize(part: Any) -> None:

@@ -20,7 +20,7 @@ from kvorum.common.h2.core.status import RpcError
 from kvorum.common.log import get_logger
 from kvorum.common.net.urls import URL, parse_url
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.proxy.pool import Pool
+from kvorum.proxy.pool import Connection, Pool
 
 NEEDS_LEADER: Final = ("hasleader", "true")
 NO_LEADER: Final = "etcdserver: no leader"
@@ -39,6 +39,8 @@ _PROBE: Final = "/grpc.health.v1.Health/Check"
 """It needs no login. Unlike a ping, members allow it at any rate, and it can require a leader."""
 _READS: Final = ("/Range", "/RangeStream", "/Watch", "/LeaseKeepAlive", "/LeaseTimeToLive")
 """Methods that can be sent again even if the first attempt may have succeeded."""
+_FOLLOWING: Final = ("/Watch", "/Observe")
+"""Streams that would miss changes on an isolated member without noticing."""
 _TIMED_OUT: Final = "etcdserver: request timed out"
 
 lg = get_logger()
@@ -69,20 +71,33 @@ class Upstream:
             raise RpcError(Code.RESOURCE_EXHAUSTED, text)
 
     async def ask(
-        self, path: str, message: bytes, metadata: Metadata = (), *, is_read: bool = False
+        self,
+        path: str,
+        message: bytes,
+        metadata: Metadata = (),
+        *,
+        is_read: bool = False,
+        lane: object = None,
     ) -> bytes:
         """Return the response to a request. ``is_read`` says that a transaction does not write.
-        Raises RpcError."""
+        `Pool.start` explains ``lane``. Raises RpcError."""
+        start = partial(self.open, path, message, is_read=is_read, lane=lane)
         # A member without a leader may be isolated, so it is asked to refuse the call.
         try:
-            return (await self.open(path, message, (*metadata, NEEDS_LEADER), is_read=is_read))[1]
+            return (await start((*metadata, NEEDS_LEADER)))[1]
         except RpcError as error:
             if error.message != NO_LEADER or NEEDS_LEADER in metadata:
                 raise
-        return (await self.open(path, message, metadata, is_read=is_read))[1]
+        return (await start(metadata))[1]
 
     async def open(
-        self, path: str, message: bytes, metadata: Metadata, *, is_read: bool = False
+        self,
+        path: str,
+        message: bytes,
+        metadata: Metadata,
+        *,
+        is_read: bool = False,
+        lane: object = None,
     ) -> tuple[StreamCall, bytes]:
         """Start a call, and return it with its first response. A write is never sent twice. Raises
         RpcError."""
@@ -93,7 +108,9 @@ class Upstream:
             failures = []
             for url, pool in [(url, self._pools[url]) for url in self.urls]:
                 try:
-                    return await _start(pool, path, message, metadata)
+                    return await _first_response(
+                        await pool.start(path, metadata, lane), path, message
+                    )
                 except RpcError as error:
                     if not _is_members_fault(error):
                         raise
@@ -128,7 +145,7 @@ class Upstream:
         while True:
             await asyncio.sleep(PROBE_INTERVAL_SECONDS)
             await pool.close_idle()
-            failure = await _probe(pool, HUNG_SECONDS) if pool.is_busy else ""
+            failure = await self._probe_connections(url, pool)
             if not failure:
                 working = monotonic()
             elif monotonic() - working < LEADERLESS_SECONDS:
@@ -140,13 +157,35 @@ class Upstream:
                 self.urls.sort(key=lambda one, better=better: one != better)  # type: ignore[misc]
                 if failure == _TIMED_OUT:
                     await pool.close(failure)
-                else:  # as on a direct connection, other streams wait for the member to recover
-                    pool.fail_calls(failure, only=WATCH.path)
+                else:  # as on a direct connection, locks wait for the member to recover
+                    pool.fail_calls(failure, only=_FOLLOWING)
+
+    async def _probe_connections(self, url: URL, pool: Pool) -> str:
+        """Probe each connection that has calls, and return why the member fails; empty if it does
+        not. If it works, close the connections that are dead, as after a change in a firewall."""
+        busy = pool.busy()
+        failures = await asyncio.gather(*(_probe(one, HUNG_SECONDS) for one in busy))
+        if _TIMED_OUT not in failures:
+            return next(filter(None, failures), "")
+        failure = await self._probe_anew(url)
+        if failure != _TIMED_OUT:
+            for connection, why in zip(busy, failures, strict=True):
+                if why == _TIMED_OUT:
+                    lg.warn("closed a connection that does not respond", endpoint=str(url))
+                    await pool.discard(connection, _TIMED_OUT)
+        return failure
+
+    async def _probe_anew(self, url: URL) -> str:
+        """Probe a member on a new connection, because an idle one may be dead."""
+        connection = Connection(self._connect(url))
+        try:
+            return await _probe(connection, PROBE_INTERVAL_SECONDS)
+        finally:
+            await connection.channel.close()
 
     async def _find_working(self, *, but: URL) -> URL | None:
         others = [url for url in self.urls if url != but]
-        probes = [_probe(self._pools[url], PROBE_INTERVAL_SECONDS) for url in others]
-        failures = await asyncio.gather(*probes)
+        failures = await asyncio.gather(*map(self._probe_anew, others))
         return next((url for url, why in zip(others, failures, strict=True) if not why), None)
 
     async def sync(self, seconds: float, is_own: Callable[[URL], bool]) -> None:
@@ -178,10 +217,9 @@ def _is_members_fault(error: RpcError) -> bool:
     return error.code == Code.UNAVAILABLE or is_undone(error)
 
 
-async def _start(
-    pool: Pool, path: str, message: bytes, metadata: Metadata
+async def _first_response(
+    stream: StreamCall, path: str, message: bytes
 ) -> tuple[StreamCall, bytes]:
-    stream = await pool.start(path, metadata)
     try:
         if path == WATCH.path:  # progress requests follow
             stream.rpc.send(message)
@@ -196,11 +234,16 @@ async def _start(
         raise
 
 
-async def _probe(pool: Pool, seconds: float) -> str:
-    """Return why a member cannot serve calls that need a leader; empty if it can."""
+async def _probe(connection: Connection, seconds: float) -> str:
+    """Return why a connection cannot serve calls that need a leader; empty if it can."""
     try:
         async with asyncio.timeout(seconds):
-            await _start(pool, _PROBE, b"", (NEEDS_LEADER,))
+            stream = await connection.start(_PROBE, (NEEDS_LEADER,))
+            if stream is not None:
+                async with stream:
+                    stream.rpc.send_only(b"")
+                    await stream.recv()
+                    await stream.recv()
     except TimeoutError:
         return _TIMED_OUT
     except RpcError as error:

@@ -162,7 +162,9 @@ class WatchFeed:
                 if not is_passing(error):
                     self._end_calls(error.code, error.message)
                 elif monotonic() - working > LEADERLESS_SECONDS:
-                    self._hub.end_calls_needing_leader()
+                    for owner in {watcher.owner for watcher in self.watchers}:
+                        if NEEDS_LEADER in owner.metadata:
+                            owner.call.abandon(Code.UNAVAILABLE, NO_LEADER)
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _decode(self, raw: bytes) -> pb.WatchResponse:

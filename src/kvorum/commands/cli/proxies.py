@@ -241,7 +241,7 @@ async def _members(flags: Flags, ca_file: str, *, secure: bool) -> dict[URL, Srv
         except OSError as error:
             lg.warn("failed to validate discovered endpoint", endpoint=str(url), error=error)
             del members[url]
-    urls = [parse_endpoint(text, secure=secure) for text in flags["endpoints"]]
+    urls = [parse_endpoint(text, secure=secure) for text in flags["endpoints"] if text]
     if not (members or urls):
         raise Failure("no endpoints found")
     return members or {url: SrvRecord(url.host, url.port) for url in urls}

@@ -179,9 +179,9 @@ class Channel:
         return None if conn.full else StreamCall(conn, self._blocks.get(path, metadata, None))
 
     @property
-    def is_full(self) -> bool:
-        """Whether as many calls are open as the server allows."""
-        return self._link is not None and self._link.core.usable and self._link.core.full
+    def max_streams(self) -> int:
+        """How many calls the server has allowed to be open. Until that is known, any number."""
+        return 2**32 - 1 if self._link is None else self._link.core.peer_max_streams
 
     async def close(self) -> None:
         """Cancel all calls, and close the connection."""
