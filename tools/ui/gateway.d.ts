@@ -587,6 +587,7 @@ interface Certificate {
 }
 
 interface DiagnoseRequest {
+  evidence?: boolean;
 }
 
 interface DiagnoseResponse {
@@ -596,6 +597,7 @@ interface DiagnoseResponse {
   next?: (Finding)[];
   checks?: number;
   members?: (MemberReport)[];
+  evidence?: Evidence;
 }
 
 interface Event {
@@ -621,6 +623,14 @@ interface EventsResponse {
   header?: ResponseHeader;
   events?: (Event)[];
   silent?: (Silence)[];
+}
+
+interface Evidence {
+  now?: string;
+  revision?: string;
+  traffic?: TrafficResponse;
+  usual?: TrafficResponse;
+  space?: SpaceResponse;
 }
 
 interface Fact {

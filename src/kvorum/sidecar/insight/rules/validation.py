@@ -1,6 +1,6 @@
 """Removes from a report what a forger could use to choose the operator's next command.
 
-Whoever answers on a member's port writes its report. So a report only contributes facts of a known
+Any program on a member's port can write its report. So a report only contributes facts of a known
 form, from which `advice` builds commands. A command line is never one of them: even if it is
 quoted, its flags could turn security off.
 """
