@@ -143,4 +143,6 @@ def test_replace_waits_until_the_added_member_is_reported() -> None:
     connection.ask.side_effect = [
         pb.MembersResponse(members=members) for members in ([ONE], [ONE, rejoining()])
     ]
-    assert reported(connection, 171)[0] == rejoining()
+    report, _ = reported(connection, 171)
+    assert (report.id, report.launch.data_dir) == (171, "/d")
+    assert not report.launch.command, "a command line from the network is not trusted"

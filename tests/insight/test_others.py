@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 from support.certificates import Authority
 from support.embedded import config_of, serving, story
@@ -29,7 +30,8 @@ from kvorum.sidecar.insight.others import Others
 async def silence(url: str, rules: Rules | None = None) -> str:
     """The reason that is told of a member at this address."""
     http = HttpClient(Dialer(Credentials(rules) if rules else None))
-    server: Any = SimpleNamespace(http=http)
+    server: Any = Mock(http=http)
+    server.parts.state.cluster.id = 1
     known: Any = SimpleNamespace(
         others=lambda: [ClusterMember(MemberID(2), (url,), "n2")],
         server=SimpleNamespace(ask=lambda _, *request: Questions.request(server, *request)),
