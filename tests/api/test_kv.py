@@ -108,6 +108,9 @@ class Call:
         self.patience -= 1
         self.done = not self.patience
 
+    def charge(self, cost: int) -> None:
+        pass
+
     def finish(self) -> None:
         self.done = True
 
