@@ -36,7 +36,7 @@ from support.seeds import fresh_seed
 from support.wait import wait_for
 
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.proxy.namespace import parts
+from kvorum.proxy.messages import parts
 
 MEMBER_FLAGS = [*QUICK, "--bcrypt-cost=4", "--unsafe-no-fsync", "--log-level=error"]
 NAMESPACES = pytest.mark.parametrize("namespace", ["", "tenant/"], ids=["plain", "namespace"])
