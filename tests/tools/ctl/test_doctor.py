@@ -151,7 +151,7 @@ def test_etcd_is_diagnosed_from_outside(foreign: list[str]) -> None:
     # The value that raises the alarm is not stored, so the database may be only half full.
     reasons = ("the database is full", "the NOSPACE alarm is still active")
     assert lines[0] in [f"FAILING  Writes are refused: {reason}" for reason in reasons]
-    assert any(line.startswith("         do: kvorumctl ") for line in lines)
+    assert any(line.startswith("         do: kvorumctl ") for line in lines), lines
     lines, _ = ctl(foreign, "top", "--once", "--interval", "100ms")
     assert any(line.startswith("ALARM NOSPACE on ") for line in lines)
     refused = run_ours(["--endpoints", *foreign, "events"], b"", {})

@@ -13,7 +13,7 @@ from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.audience import Audience, shown_to
 from kvorum.sidecar.insight.insight import Insight
 from kvorum.sidecar.insight.questions import Question
-from kvorum.sidecar.insight.rules.diagnosis import diagnose, identity, resolved
+from kvorum.sidecar.insight.rules.diagnosis import diagnose_with_evidence, identity, resolved
 from kvorum.sidecar.insight.rules.scene import Scene, Writability
 from kvorum.sidecar.insight.shared import Shared
 
@@ -142,14 +142,10 @@ def shown(scene: Scene) -> Scene:
 
 
 def _diagnosed(scene: Scene, course: Course) -> pb.DiagnoseResponse:
-    found = diagnose(scene)
+    found = diagnose_with_evidence(scene)
     findings = course.follow(list(found.findings), scene.now)
     del found.findings[:]
     found.findings.extend(findings)
-    _, now, revision, traffic, usual, space = scene
-    found.evidence.CopyFrom(
-        pb.Evidence(now=now, revision=revision, traffic=traffic, usual=usual, space=space)
-    )
     return found
 
 

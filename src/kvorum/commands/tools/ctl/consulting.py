@@ -32,7 +32,7 @@ from kvorum.commands.tools.ctl.local import add_launches, recognize
 from kvorum.commands.tools.ctl.own import OTHER_MEMBERS
 from kvorum.commands.tools.options import Invocation
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules.diagnosis import diagnose, revised
+from kvorum.sidecar.insight.rules.diagnosis import diagnose, diagnose_with_evidence, revised
 from kvorum.sidecar.insight.rules.scene import Scene, Writability, settled
 from kvorum.sidecar.insight.rules.validation import validate
 
@@ -171,7 +171,7 @@ class Consultation:
 
             self._asked.add(_OUTSIDE)
             call = self._like_this(endpoints=[name])
-            self._start(_OUTSIDE, lambda: diagnose(seen_from_outside(call)))
+            self._start(_OUTSIDE, lambda: diagnose_with_evidence(seen_from_outside(call)))
 
     def _heard(self, opinion: Opinion) -> None:
         self.opinions.append(opinion)

@@ -38,7 +38,7 @@ from kvorum.member.server.apply.meta import write_applied
 from kvorum.member.server.errors import StartError
 from kvorum.member.snap.snapshotter import SnapshotFiles
 from kvorum.member.wal.log import WAL
-from kvorum.member.wal.names import exists
+from kvorum.member.wal.names import FORMER_LOG_PREFIX
 from kvorum.member.wal.snapshot import SnapshotRecord
 
 UNFINISHED: Final = "restoring"
@@ -83,10 +83,22 @@ def read_target(call: Invocation) -> Target:
     if data_dir.exists() and not _is_free(data_dir):
         raise Failure(f'data-dir "{data_dir}" not empty or could not be read')
     wal = Path(call["wal-dir"]) if call["wal-dir"] else None
-    # Unlike etcdutl, accept a directory without a log, which may be a mount point.
-    if wal is not None and wal.exists() and (exists(wal) or not wal.is_dir()):
+    # Unlike etcdutl, accept an unused directory, because a mount point cannot be removed.
+    if wal is not None and wal.exists() and not _is_unused(wal):
         raise Failure(f'wal-dir "{wal}" exists')
     return Target(data_dir, wal, cluster, call["to-etcd"], call["bump-revision"])
+
+
+def _is_unused(wal_dir: Path) -> bool:
+    try:
+        names = os.listdir(wal_dir)
+    except OSError:
+        return False
+    # A former log leaves its preallocated files behind.
+    return all(
+        name == "lost+found" or name.startswith(FORMER_LOG_PREFIX) or name.endswith(".tmp")
+        for name in names
+    )
 
 
 def _is_free(data_dir: Path) -> bool:

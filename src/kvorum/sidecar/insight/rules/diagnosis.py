@@ -88,6 +88,16 @@ def diagnose(scene: Scene) -> pb.DiagnoseResponse:
     )
 
 
+def diagnose_with_evidence(scene: Scene) -> pb.DiagnoseResponse:
+    """Return a diagnosis that includes the whole scene, so that the rules can be applied again."""
+    found = diagnose(scene)
+    _, now, revision, traffic, usual, space = scene
+    found.evidence.CopyFrom(
+        pb.Evidence(now=now, revision=revision, traffic=traffic, usual=usual, space=space)
+    )
+    return found
+
+
 def revised(earlier: pb.DiagnoseResponse, scene: Scene) -> pb.DiagnoseResponse:
     """Apply all rules to a scene, and add what only a member's ``earlier`` diagnosis knows: since
     when a problem exists, and which ones have just been resolved. Only its names are used."""
