@@ -40,6 +40,7 @@ nav:
       - damage.md
       - dashboard.md
       - users.md
+      - threat-model.md
       - kvorumctl.md
       - http.md
       - proxies.md

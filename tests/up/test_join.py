@@ -12,11 +12,13 @@ import random
 import shutil
 import signal
 import socket
+import ssl
 import string
 import subprocess
 import time
 from collections.abc import Callable, Iterator
 from importlib.util import find_spec
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -103,6 +105,24 @@ def test_a_spare_replaces_a_killed_copy(writer: MakeWriter) -> None:
     wait_for(lambda: voters(others[0]) == expected, "a replacement", timeout=SECONDS, every=0.5)
     assert "promote" in "".join(one.log for one in others)
     assert not any(violations(everyone).values())
+
+
+def test_idle_connections_do_not_keep_a_copy_out(writer: MakeWriter) -> None:
+    listed = addresses(2)
+    first, second = (writer(copies=listed[:1], address=one, members=1) for one in listed)
+    start_all([first])
+    greeting = ("127.0.0.1", int(first.address.rpartition(":")[2]) + 2)
+    with ExitStack() as idle:
+        for _ in range(200):
+            idle.enter_context(socket.create_connection(greeting, SECONDS))
+        # A server that gave each connection a second would take longer than this to reach ours.
+        context = ssl.create_default_context()
+        with (
+            socket.create_connection(greeting, timeout=3) as connection,
+            pytest.raises(ssl.SSLCertVerificationError),
+        ):
+            context.wrap_socket(connection, server_hostname="127.0.0.1")
+        start_all([second])
 
 
 def test_arguments_that_cannot_work(tmp_path: Path) -> None:
