@@ -17,8 +17,8 @@ import string
 import subprocess
 import time
 from collections.abc import Callable, Iterator
-from importlib.util import find_spec
 from contextlib import ExitStack
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
