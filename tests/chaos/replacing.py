@@ -74,6 +74,7 @@ async def caught_up(cluster: Cluster, member: ChaosMember, seconds: float = 30.0
 
 async def lead(cluster: Cluster, heir: ChaosMember) -> None:
     """Have a member lead."""
+    await caught_up(cluster, heir)  # the others may have elected a leader before it has started
     for _ in range(_TRIES):
         await cluster.settled(20.0)
         leader = await cluster.leader()
