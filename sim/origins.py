@@ -94,7 +94,8 @@ def _take_over(cluster: Cluster) -> None:
 
 
 def _force_new_cluster(cluster: Cluster) -> None:
-    """Lose all members but the leader, once it has nothing left to replicate."""
+    """Lose all members but the leader, once it has nothing left to replicate. The flag stays in its
+    settings, as operators often leave it."""
     cluster.world.run_until(cluster.world.now + 1.0)
     survivor = cluster.leader()
     assert survivor is not None
@@ -103,7 +104,6 @@ def _force_new_cluster(cluster: Cluster) -> None:
     survivor.settings["force_new_cluster"] = True
     cluster.crash(survivor, power_cut=False, down_for=0.1)
     _wait_until_serving(cluster)
-    del survivor.settings["force_new_cluster"]
 
 
 def _join(cluster: Cluster, *, is_learner: bool) -> None:

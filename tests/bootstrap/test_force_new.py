@@ -23,7 +23,8 @@ from kvorum.member.raft.types import (
     HardState,
 )
 from kvorum.member.server.apply.meta import write_applied
-from kvorum.member.server.errors import BadDataDirectory
+from kvorum.member.server.errors import BadDataDirectory, LostLog
+from kvorum.member.server.repair.manifest import Fault
 from kvorum.member.wal.reading import START, ReadResult, read_log
 from kvorum.member.wal.snapshot import SnapshotRecord
 
@@ -203,3 +204,17 @@ def test_a_flag_that_was_left_in_removes_nobody(tmp_path: Path) -> None:
     with booting(forced) as booted:
         [removal] = booted.storage.entries(Index(3), Index(4), 1 << 20)
         assert changes_of([removal]) == [(Removed, B)]
+
+
+def test_a_leftover_flag_does_not_accept_a_lost_log(tmp_path: Path) -> None:
+    config, forced = of_three(tmp_path), config_of(tmp_path, force_new_cluster=True)
+    with booting(forced) as booted:
+        assert booted.was_forced
+    with booting(forced) as booted:
+        assert not booted.was_forced
+        booted.manifest.update(fault=Fault.LOG_LOST)
+    refusal(forced, LostLog)
+    refusal(config, LostLog)  # this counts as a start without the flag
+    with booting(forced) as booted:
+        assert booted.was_forced
+        assert booted.manifest.facts.fault == Fault.NONE

@@ -180,7 +180,7 @@ def test_a_flipped_bit(folder: Path) -> None:
             assert [picture(store), answers(store)] == expected
         store.backend.close()
     assert noticed
-    assert all("index.mdb was damaged and has been deleted" in text for text in noticed)
+    assert all("index.mdb was damaged, and the next start" in text for text in noticed)
 
 
 def test_a_flipped_bit_among_many_rows_of_one_length(tmp_path: Path) -> None:

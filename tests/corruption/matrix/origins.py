@@ -22,6 +22,7 @@ from kvorum.member.wal.encoder import SEGMENT_SIZE
 MEMBER_ADD, MEMBER_REMOVE, MEMBER_PROMOTE = (
     rpc_of("Cluster", f"Member{name}") for name in ("Add", "Remove", "Promote")
 )
+FORCE = "--force-new-cluster"
 
 
 class Cluster:
@@ -130,19 +131,21 @@ class Cluster:
             self._start_together([founder])
 
     def force_new_cluster(self, node: Node) -> None:
+        """Restart a member with the flag, and leave it in its settings, as operators often do."""
         node.stop()
-        if node.home is None:
-            node.flags.append("--force-new-cluster")
+        if FORCE in node.flags:  # it only takes effect again after a start without it
+            node.flags.remove(FORCE)
             node.launch()
-            node.retry(RANGE, key=b"k")
-            node.flags.remove("--force-new-cluster")
+            marker = node.data_dir / "member" / "forced-new-cluster"
+            wait_for(lambda: not marker.exists(), "a start without the flag")
+            node.kill()
+        if node.home is None:
+            node.flags.append(FORCE)
         else:
             config = Path(node.home.config)
-            settings = config.read_text()
-            config.write_text(f"{settings}force-new-cluster: true\n")
-            node.launch()
-            node.retry(RANGE, key=b"k")
-            config.write_text(settings)
+            config.write_text(f"{config.read_text()}force-new-cluster: true\n")
+        node.launch()
+        node.retry(RANGE, key=b"k")
 
     def _up(self, founder: Node) -> None:
         home = founder.home = Home(str(founder.folder / "home"))

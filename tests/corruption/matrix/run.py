@@ -240,6 +240,8 @@ class _Trial:
         # Like etcd, a member refuses membership changes for five seconds after a start.
         is_too_early = "unhealthy cluster" in done.stderr or "not enough started" in done.stderr
         assert done.returncode == 0 or is_too_early, f"{command} failed: {done.stderr}"
+        if dropped := re.search(r"Dropped the damaged writes .*: (.*)\.", done.stdout):
+            self.workload.allow_loss_of({int(revision) for revision in dropped[1].split(", ")})
         return not is_too_early
 
     def _force_new_cluster(self, survivor: Node) -> None:
@@ -258,7 +260,6 @@ class _Trial:
     def _accept_loss(self, command: str) -> str:
         if "salvage" in command:
             self.outcomes.add(Outcome.SALVAGED)
-            self.workload.allow_loss(prefix=b"")
         elif "BACKUP" in command:
             self.outcomes.add(Outcome.FROM_BACKUP)
             self.workload.allow_loss(prefix=b"new-")

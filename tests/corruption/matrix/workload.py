@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from itertools import count
 from threading import Event, Thread
@@ -59,10 +59,12 @@ class Workload:
         self.expected: dict[bytes, set[bytes | None]] = {}
         self.stale_reads: list[str] = []
         self._numbers = count(1)
+        self._lost: set[bytes] = set()
+        self._revisions: dict[bytes, int] = {}  # of the last change to each key
 
     def _put(self, node: Node, key: bytes, value: bytes, lease: int = 0) -> int:
         revision = node.retry(PUT, key=key, value=value, lease=lease).header.revision
-        self.expected[key] = {value}
+        self.expected[key], self._revisions[key] = {value}, revision
         return int(revision)
 
     def _compact(self, node: Node, revision: int) -> None:
@@ -97,13 +99,17 @@ class Workload:
         node.retry(USER_DELETE, "not found", name="leaver")
         node.retry(ROLE_REVOKE, "not granted", role="reader", key=b"revoked")
         node.retry(LEASE_REVOKE, "not found", ID=REVOKED_LEASE)
-        self.expected[b"leased-%d" % REVOKED_LEASE] = {None}
+        self._record_deletion(node, b"leased-%d" % REVOKED_LEASE)
         for number in range(0, KEYS, 2):
             revision = self._put(node, b"key-%02d" % number, b"second-%02d " % number * 20)
         for number in range(1, KEYS, 8):
             node.retry(DELETE_RANGE, key=b"key-%02d" % number)
-            self.expected[b"key-%02d" % number] = {None}
+            self._record_deletion(node, b"key-%02d" % number)
         self._compact(node, revision - 5)
+
+    def _record_deletion(self, node: Node, key: bytes) -> None:
+        self.expected[key] = {None}
+        self._revisions[key] = node.retry(RANGE, key=key).header.revision
 
     def set_alarm(self, node: Node, is_on: bool) -> None:
         action = pb.AlarmRequest.ACTIVATE if is_on else pb.AlarmRequest.DEACTIVATE
@@ -114,6 +120,13 @@ class Workload:
         for key in list(self.expected):
             if key.startswith(prefix):
                 del self.expected[key]
+
+    def allow_loss_of(self, revisions: Collection[int]) -> None:
+        """Accept that the changes of these revisions are lost, as ``salvage`` has reported."""
+        for key, revision in list(self._revisions.items()):
+            if revision in revisions:
+                self.expected.pop(key, None)
+                self._lost.add(key)
 
     @contextmanager
     def in_background(self, nodes: Callable[[], list[Node]], victim: Node) -> Iterator[None]:
@@ -143,9 +156,11 @@ class Workload:
         compare = pb.Compare(key=old, target="VALUE", result="GREATER", value=b"first")
         put = pb.RequestOp(request_put=pb.PutRequest(key=key, value=key))
         self.expected[key] = {key, None}
-        if not node.call(TXN, 1.0, compare=[compare], success=[put]).succeeded:
+        response = node.call(TXN, 1.0, compare=[compare], success=[put])
+        if response.succeeded:
+            self.expected[key], self._revisions[key] = {key}, response.header.revision
+        elif old not in self._lost:
             self.stale_reads.append(f"a transaction on {node.name} did not find {old!r}")
-        self.expected[key] = {key}
 
     def _read(self, node: Node) -> None:
         expected = self.expected.copy()

@@ -548,9 +548,7 @@ class DerivedFile:
     def damaged(self, why: str) -> DamagedFile:
         """Discard the file, and return the error to raise. This can be called from any thread."""
         self.path.unlink(missing_ok=True)
-        error = DamagedFile(
-            f"{self.path} was damaged and has been deleted: {why}. The next start rebuilds it"
-        )
+        error = DamagedFile(f"{self.path} was damaged, and the next start rebuilds it", why)
         if self._loop is not None and not self._closing:
             self._loop.call_soon_threadsafe(self._report, self._env, error)
         return error

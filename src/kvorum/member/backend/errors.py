@@ -58,13 +58,15 @@ class DefragError(BackendError):
 
 class DamagedFile(BackendError):
     """Raised when a file that was built from the database is damaged. The file was deleted and the
-    member must stop. The next start rebuilds the file."""
+    member must stop. The next start rebuilds the file.
 
-    @property
-    def is_harmless(self) -> bool:
-        """Whether a checksum has found the damage, so that no wrong row can have been used. Other
-        signs, such as rows out of order, may be those of an outdated page."""
-        return WRONG_CHECKSUM in str(self)
+    The damage ``is_harmless`` if a checksum has found it, so that no wrong row can have been used.
+    Other signs, such as rows out of order, may be those of an outdated page.
+    """
+
+    def __init__(self, problem: str, why: str) -> None:
+        super().__init__(f"{problem}: {why}")
+        self.is_harmless = why == WRONG_CHECKSUM
 
 
 class ViewLostError(BackendError):

@@ -137,7 +137,7 @@ class ForeignTables:
             self._env, self._dbs = _opened(self._path, MAP_SIZE, self._names)
 
     def _damaged(self, why: str) -> DamagedFile:
-        return DamagedFile(f"{self._path} cannot be read: {why}")
+        return DamagedFile(f"{self._path} cannot be read", why)
 
 
 def _inode(path: Path) -> int:

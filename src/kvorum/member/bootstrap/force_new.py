@@ -77,16 +77,6 @@ def force_new_cluster(
     return Forced(HardState(term, log.hard_state.vote, commit), kept, added)
 
 
-def others_at_end(
-    log: ReadResult, start: SnapshotRecord, applied: Index, cluster: RaftCluster
-) -> list[MemberID]:
-    """Return the other members after the last entry of the log. The arguments are the same as for
-    `force_new_cluster`."""
-    # The member list in the database may be older than the end of the log.
-    members, _ = _members_at_end(cluster, without_leftovers(log.entries, start), applied)
-    return sorted(members.keys() - {cluster.local})
-
-
 def without_leftovers(entries: list[Entry], start: SnapshotRecord) -> list[Entry]:
     """Cut off old entries that a leader's snapshot has replaced, but which still follow it in the
     file. They are recognized by their terms, which never decrease in a log.

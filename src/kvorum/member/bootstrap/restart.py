@@ -17,7 +17,7 @@ from kvorum.member.backend import FILE_NAME, Backend, CorruptError
 from kvorum.member.backend.check import check_file
 from kvorum.member.backend.image import is_image
 from kvorum.member.bootstrap.begin import begin_log
-from kvorum.member.bootstrap.force_new import force_new_cluster, others_at_end, without_leftovers
+from kvorum.member.bootstrap.force_new import force_new_cluster, without_leftovers
 from kvorum.member.membership import ClusterMember, FutureVersion, RaftCluster
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import (
@@ -42,8 +42,13 @@ from kvorum.member.server.errors import (
     DamagedDatabase,
     LostLog,
 )
+from kvorum.member.server.repair.force_flag import forces_new_cluster, record_force_flag
 from kvorum.member.server.repair.manifest import Fault, Manifest
-from kvorum.member.server.repair.startup_check import as_damage, check_identity
+from kvorum.member.server.repair.startup_check import (
+    as_damage,
+    check_identity,
+    check_log_is_not_lost,
+)
 from kvorum.member.server.snapshots.goimport import GO_FILE_NAME, import_go_database, made_usable
 from kvorum.member.snap.newest import open_newest
 from kvorum.member.snap.snapshotter import TEMPORARY_PREFIX, SnapshotFiles
@@ -59,15 +64,13 @@ lg = get_logger()
 
 @dataclass(slots=True, eq=False, repr=False)
 class _Found:
-    """The open files. ``log`` contains what follows the snapshot ``start`` in the log. ``forced``
-    says whether the last start used ``--force-new-cluster``."""
+    """The open files. ``log`` contains what follows the snapshot ``start`` in the log."""
 
     backend: Backend
     wal: WAL
     log: ReadResult
     start: SnapshotRecord
     snapshots: SnapshotFiles
-    forced: bool
     manifest: Manifest
     was_converted: bool
 
@@ -102,17 +105,23 @@ async def restart(
         check_identity(config, cluster)
         remotes: Sequence[ClusterMember] = ()
         # The first entries count only together with the hard state, which is written after them.
-        if applied == 0 and found.start == START and found.log.hard_state == EMPTY_HARD_STATE:
+        is_empty = (applied, found.start, found.log.hard_state) == (0, START, EMPTY_HARD_STATE)
+        is_forced = forces_new_cluster(config) and not is_empty
+        if not is_forced:
+            check_log_is_not_lost(manifest)
+        if is_empty:
             storage, remotes = await _begin_again(config, found, cluster, identify)
         else:
-            storage = _fill_storage(config, found, cluster, applied)
+            storage = _fill_storage(config, found, cluster, applied, is_forced=is_forced)
         manifest.update(
             member_id=cluster.local,
             cluster_id=cluster.id,
             converted=(places.snap / GO_FILE_NAME).exists(),
-            # Only --force-new-cluster gets here with a fault, and has accepted the loss.
+            # --force-new-cluster accepts what the log has lost.
             fault=Fault.NONE,
         )
+        # This comes last, so that a start that fails can be repeated with the flag.
+        record_force_flag(config)
         opened.pop_all()
     lg.info(
         "restarting local member",
@@ -134,6 +143,7 @@ async def restart(
         snapshot_index=found.start.index,
         remotes=remotes,
         was_converted=found.was_converted,
+        was_forced=is_forced,
     )
 
 
@@ -169,8 +179,7 @@ async def _open(
         else:
             wal, log, start = open_newest(places.wal, snapshots, no_fsync=no_fsync)
         opened.callback(wal.close)
-    forced = places.forced.exists()
-    return _Found(backend, wal, log, start, snapshots, forced, manifest, is_etcds)
+    return _Found(backend, wal, log, start, snapshots, manifest, is_etcds)
 
 
 def _open_history(
@@ -327,7 +336,7 @@ async def _begin_again(
 
 
 def _fill_storage(
-    config: ServerConfig, found: _Found, cluster: RaftCluster, applied: Index
+    config: ServerConfig, found: _Found, cluster: RaftCluster, applied: Index, *, is_forced: bool
 ) -> MemoryStorage:
     """Create the log that Raft reads. Raft's configuration is created from the member list as of
     the entry ``applied``. Later membership changes are applied again to both."""
@@ -338,15 +347,7 @@ def _fill_storage(
     # The leader has sent the snapshot because the leftovers were not in its own log. Any entries
     # written after the snapshot would have replaced them.
     entries = without_leftovers(found.log.entries, start)
-    joined = others_at_end(found.log, start, applied, cluster) if found.forced else []
-    if config.force_new_cluster and joined:
-        lg.warn(
-            "ignored --force-new-cluster, because this member was already started with it last"
-            " time, and other members have joined since. Remove it from this member's settings. To"
-            " force a new cluster again, start once without it, and then with it",
-            joined=[f"{member:x}" for member in joined],
-        )
-    elif config.force_new_cluster:
+    if is_forced:
         urls = tuple(strings(config.initial_advertise_peer_urls))
         state, kept, added = force_new_cluster(found.log, start, applied, cluster, urls)
         # Written before the member starts, so that if it stops now, the next start finds the forced

@@ -26,6 +26,7 @@ from kvorum.member.server.booted import (
     log_is_missing,
 )
 from kvorum.member.server.errors import AlreadyStarted, BadDataDirectory, LostLog
+from kvorum.member.server.repair.force_flag import check_force_flag, record_force_flag
 from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.server.repair.startup_check import (
     REJOIN_REQUEST,
@@ -59,6 +60,7 @@ async def bootstrap(
     _refuse_home(config)
     places = Directories.make(config)
     manifest = Manifest(Path(config.member_dir))
+    check_force_flag(config)
     check_log_is_usable(config, manifest)
     undo_failed_rebuild(places.snap / FILE_NAME, manifest)
 
@@ -98,11 +100,9 @@ async def bootstrap(
                 data_dir=config.data_dir,
             )
             raise
+        record_force_flag(config)  # before the log, or the next start would obey the flag
         booted = begin(config, loop, places, cluster, manifest=manifest)
         _finish_rejoining(config, manifest)
-    # This comes last, because a start that failed or was interrupted may be repeated with the same
-    # flag.
-    places.remember(forced=config.force_new_cluster)
     return booted
 
 

@@ -27,6 +27,11 @@ def damaged_records(reader: BackendReader) -> Iterator[list[bytes]]:
         yield [rev for rev in revs if reader.is_damaged(rev)]
 
 
+def damaged_revisions(reader: BackendReader) -> list[bytes]:
+    """Return all results of `damaged_records` at once."""
+    return [rev for revisions in damaged_records(reader) for rev in revisions]
+
+
 def _committed_revisions(reader: BackendReader) -> Iterator[list[bytes]]:
     """Yield the revisions in steps, up to the newest one at the start."""
     start, last = b"", reader.last_revision() or b""

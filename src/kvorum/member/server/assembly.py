@@ -594,6 +594,7 @@ def make_repair(
     )
     repair = RepairService(
         config=given.config,
+        was_forced=given.booted.was_forced,
         manifest=given.booted.manifest,
         store=state.store,
         cluster=state.cluster,

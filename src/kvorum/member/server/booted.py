@@ -39,7 +39,8 @@ class Booted:
     ``snapshot_index`` is that of the snapshot at the start of the log, and never exceeds
     ``applied``. ``remotes`` are the members of a cluster that this member joins. The transport
     connects to them before the member list arrives through the log. ``was_converted`` is whether
-    this start has taken the directory over from etcd.
+    this start has taken the directory over from etcd, and ``was_forced`` whether it has removed all
+    other members because of ``--force-new-cluster``.
     """
 
     cluster: RaftCluster
@@ -53,6 +54,7 @@ class Booted:
     term: Term = NO_TERM
     snapshot_index: Index = NO_INDEX
     was_converted: bool = False
+    was_forced: bool = False
 
 
 class BootstrappedCluster(NamedTuple):
@@ -86,30 +88,6 @@ class Directories(NamedTuple):
             _make_directory(directory)
         _make_directory(place)
         return cls(snap, wal)
-
-    @property
-    def forced(self) -> Path:
-        """A file that exists if the last successful start used ``--force-new-cluster``.
-
-        The flag is meant for a single start. If it is left in a unit file, the next start would
-        remove all members that have joined since, and with them every write that this member does
-        not have yet.
-        """
-        return self.snap.with_name("forced-new-cluster")
-
-    def remember(self, *, forced: bool) -> None:
-        """Record for the next start whether this one used the flag. This is called once the forced
-        cluster is in the log. If a start is interrupted before that, it may be repeated."""
-        mark = self.forced
-        if mark.exists() is forced:
-            return
-        if forced:
-            mark.touch()
-        else:
-            mark.unlink()
-        # A power failure must not bring the old state back, because the next start might then
-        # remove all other members.
-        fsync_directory(mark.parent)
 
 
 def _warn_if_open(directory: Path) -> None:

@@ -36,6 +36,7 @@ from kvorum.member.mvcc.revision import SCHEDULED, rev_key
 from kvorum.member.raft.types import ConfState, Snapshot, SnapshotMetadata
 from kvorum.member.server.apply.meta import write_applied
 from kvorum.member.server.errors import StartError
+from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX
 from kvorum.member.snap.snapshotter import SnapshotFiles
 from kvorum.member.wal.log import WAL
 from kvorum.member.wal.names import FORMER_LOG_PREFIX
@@ -43,7 +44,6 @@ from kvorum.member.wal.snapshot import SnapshotRecord
 
 UNFINISHED: Final = "restoring"
 """The name of the temporary directory. If a killed process has left one, it is replaced."""
-_FORMER: Final = "member.damaged"
 
 lg = get_logger()
 
@@ -104,7 +104,8 @@ def _is_unused(wal_dir: Path) -> bool:
 def _is_free(data_dir: Path) -> bool:
     try:
         # A member's former files may be the source of the restore.
-        return all(name == UNFINISHED or name.startswith(_FORMER) for name in os.listdir(data_dir))
+        former = f"member{QUARANTINE_SUFFIX}"
+        return all(name == UNFINISHED or name.startswith(former) for name in os.listdir(data_dir))
     except OSError:
         return False
 

@@ -17,7 +17,7 @@ from kvorum.member.backend import FILE_NAME, Backend, Bucket, CorruptError
 from kvorum.member.backend.check import CorruptRecords, check_file
 from kvorum.member.backend.sums import SIZE, is_sound
 from kvorum.member.membership import RaftCluster
-from kvorum.member.mvcc.integrity import damaged_records
+from kvorum.member.mvcc.integrity import damaged_revisions
 from kvorum.member.mvcc.reading import StoreReader
 from kvorum.member.mvcc.revision import SCHEDULED, main_of, rev_key
 from kvorum.member.server.repair.manifest import Fault, Manifest
@@ -68,7 +68,7 @@ def _copy_records(path: Path, source: Path) -> str:
     """Replace the damaged records that are intact in ``source``, and return a summary."""
     check_exists(source)
     with closing(Backend(path)) as backend:
-        damaged = _damaged_revisions(backend)
+        damaged = damaged_revisions(backend)
     own, theirs = _stored_records(path, damaged), _stored_records(source, damaged)
     # Either the record or its checksum must match, or the source may be from another cluster.
     copies = {
@@ -106,7 +106,7 @@ def _drop_records(path: Path, manifest: Manifest) -> str:
         cluster.restore()
         store.read_marks()
         shutil.copy(path, f"{path}{KEPT_SUFFIX}")
-        lost = _damaged_revisions(backend)
+        lost = damaged_revisions(backend)
         # The log would rebuild the database as it was, not as clients see it from now on.
         manifest.update(log_is_complete=False)
         if has_peers := len(cluster.members) > 1:
@@ -126,10 +126,6 @@ def _drop_records(path: Path, manifest: Manifest) -> str:
         else f"You can start the member again. Check the writes after revision {store.rev}: they"
         " are applied again, and a transaction that compares a lost key may take its other branch."
     )
-
-
-def _damaged_revisions(backend: Backend) -> list[bytes]:
-    return [rev for revisions in damaged_records(backend) for rev in revisions]
 
 
 def _listed(revisions: list[bytes]) -> str:

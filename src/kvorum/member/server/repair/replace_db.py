@@ -22,7 +22,7 @@ from kvorum.member.backend import FILE_NAME, INDEX_NAME, Backend, Bucket, Corrup
 from kvorum.member.backend.check import CorruptRecords, check_file
 from kvorum.member.backend.database import LOCK_SUFFIX
 from kvorum.member.backend.image import FORMAT
-from kvorum.member.mvcc.integrity import damaged_records
+from kvorum.member.mvcc.integrity import damaged_revisions
 from kvorum.member.peer.handshake import CLUSTER_ID, IMAGES
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.peer.http_connection import HttpConnection, request_head
@@ -151,7 +151,7 @@ class DatabaseReplacer:
         if self._manifest.facts.fault != Fault.DAMAGED or not urls:
             return False
         if self._damaged is None:
-            self._damaged = await asyncio.to_thread(_damaged_revisions, self._database)
+            self._damaged = await asyncio.to_thread(_repairable_revisions, self._database)
         peers, before = PeerClient(http, self.metadata.ClusterID), len(self._damaged)
         for url in urls:
             while self._damaged:
@@ -176,13 +176,13 @@ class DatabaseReplacer:
         return exists
 
 
-def _damaged_revisions(database: Path) -> list[bytes]:
+def _repairable_revisions(database: Path) -> list[bytes]:
     """Return the revisions of the damaged records; none if anything else is damaged, too."""
     try:
         check_file(database, records=True)
     except CorruptRecords:
         with closing(Backend(database)) as backend:
-            return [rev for revisions in damaged_records(backend) for rev in revisions]
+            return damaged_revisions(backend)
     except (CorruptError, OSError):
         pass
     return []

@@ -58,10 +58,12 @@ class RepairService:
 
     ``refusal`` is the error with which the member must reject requests for keys, or None. The
     functions in ``listeners`` are called when it changes. ``agreed`` is when a majority of the
-    voters last had this member's data, in seconds since 1970. ``failed`` stops the member.
+    voters last had this member's data, in seconds since 1970. ``failed`` stops the member. If
+    the start ``was_forced`` to create a new cluster, its former peers are not asked about the log.
     """
 
     config: ServerConfig
+    was_forced: bool
     manifest: Manifest
     store: Store
     cluster: RaftCluster
@@ -155,7 +157,7 @@ class RepairService:
     async def check_log(self) -> None:
         """Ask the other members whether this one has forgotten anything, or is already running.
         Call this before it takes part. Raises LostLog, BadDataDirectory."""
-        if self.config.force_new_cluster:
+        if self.was_forced:
             return
         own = self.cluster.members.get(self.cluster.local)
         await self.log_loss.check_owner(own.peer_urls if own is not None else ())
@@ -195,7 +197,7 @@ class RepairService:
         explain_at = self._loop.time() + EXPLAIN_INTERVAL_SECONDS
         while not published.is_set():
             await asyncio.sleep(WITNESS_INTERVAL_SECONDS)
-            if not self.raft.leader and not self.config.force_new_cluster:
+            if not self.raft.leader and not self.was_forced:
                 await self.log_loss.check(self._witness_urls())
                 if self._loop.time() >= explain_at:
                     explain_at = self._loop.time() + EXPLAIN_INTERVAL_SECONDS

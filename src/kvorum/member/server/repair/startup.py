@@ -30,6 +30,7 @@ from kvorum.member.membership import ClusterMember, quorum
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.errors import LOST_LOG, DamagedDatabase, LostLog, SuspectDatabase
 from kvorum.member.server.repair import advice, rejoin
+from kvorum.member.server.repair.force_flag import forces_new_cluster
 from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.server.repair.rejoin import CannotReplace, ClusterView
 from kvorum.member.server.repair.replace_db import DAMAGED_TOO, DatabaseReplacer, NoDatabase
@@ -145,7 +146,7 @@ class _Repair:
     async def _replace_member(self) -> None:
         """Ask the other members to add a new member in this one's place."""
         # With this flag, the operator has asked to leave the cluster, not to join it again.
-        candidates = [] if self.config.force_new_cluster else list(self._urls)
+        candidates = [] if forces_new_cluster(self.config) else list(self._urls)
         while candidates:
             await self._view_cluster()
             if self._successor() is not None:

@@ -47,6 +47,7 @@ from kvorum.member.server.errors import (
     StartError,
     SuspectDatabase,
 )
+from kvorum.member.server.repair.force_flag import forces_new_cluster
 from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.wal.names import exists
 
@@ -177,8 +178,14 @@ def check_log_is_usable(config: ServerConfig, manifest: Manifest) -> None:
             f"{request} requests that the member join its cluster again; to keep its data instead,"
             " delete that file"
         )
-    # That member may have restarted and forgotten it, but the entries are still lost.
-    if manifest.facts.fault == Fault.LOG_LOST and not config.force_new_cluster:
+    if not forces_new_cluster(config):
+        check_log_is_not_lost(manifest)
+
+
+def check_log_is_not_lost(manifest: Manifest) -> None:
+    """Raise LostLog if another member has ever known of entries that the log had lost. That member
+    may have restarted and forgotten them, but they are still lost."""
+    if manifest.facts.fault == Fault.LOG_LOST:
         raise LostLog("the log has lost votes or entries that other members had received")
 
 
@@ -193,7 +200,7 @@ def check_identity(config: ServerConfig, cluster: RaftCluster) -> None:
     another. Both would then act under the same ID."""
     urls = {str(url) for url in config.initial_advertise_peer_urls}
     owner = cluster.members.get(cluster.local)
-    if owner is None or owner.name == config.name or config.force_new_cluster:
+    if owner is None or owner.name == config.name or forces_new_cluster(config):
         return
     for other in cluster.others():
         if other.name == config.name and not urls.isdisjoint(other.peer_urls):
