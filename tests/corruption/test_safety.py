@@ -431,11 +431,13 @@ def test_a_known_fault_is_not_handed_over_to_etcd(members: MemberFactory, kvorum
 # Directories
 
 
+@pytest.mark.parametrize("leftover_flags", [[], ["--force-new-cluster"]], ids=["plain", "forced"])
 def test_a_leader_that_was_rolled_back_does_not_vote_against_its_entries(
-    members: MemberFactory, kvorum: Path
+    members: MemberFactory, kvorum: Path, leftover_flags: list[str]
 ) -> None:
     three = [members(kvorum, name=f"m{number}") for number in range(3)]
     for member in three:
+        member.flags += leftover_flags
         member.initial = ",".join(f"{one.name}={one.peer_url}" for one in three)
     start_all(three[:2])
     leader, behind = leader_first(three[:2])
@@ -454,31 +456,6 @@ def test_a_leader_that_was_rolled_back_does_not_vote_against_its_entries(
     leader.spawn()
     behind.start()
     agree(three, MANY + 30)
-
-
-def test_a_leftover_force_flag_does_not_skip_the_check_of_the_log(
-    members: MemberFactory, kvorum: Path
-) -> None:
-    three = [members(kvorum, name=f"m{number}") for number in range(3)]
-    victim = three[0]
-    victim.flags.append("--force-new-cluster")
-    for member in three:
-        member.initial = ",".join(f"{one.name}={one.peer_url}" for one in three)
-    start_all(three)
-    former = call(victim, STATUS).header.member_id
-    with frozen(victim):
-        copy_folder(victim.data_dir, victim.folder / "older")
-    with Client(victim.endpoint) as client:
-        fill(client)
-    if leader_first(three)[0] is victim:
-        victim.stop()  # a follower, because a leader may lack entries after any crash
-        victim.start()
-        call(victim, PUT, key=key(0))
-    victim.kill()
-    copy_folder(victim.folder / "older", victim.data_dir)
-    victim.start()
-    assert call(victim, STATUS).header.member_id != former
-    agree(three)
 
 
 def test_a_copy_of_a_directory_does_not_start(three: list[Member]) -> None:
