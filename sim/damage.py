@@ -78,7 +78,8 @@ class Damage:
             self._plan_strike()
             return
         kind = self._random.choice(self._scenario.kinds)
-        if kind != "older directory" and self._random.random() < 0.5:
+        must_lag = kind == "older directory" or "lagging" in self._scenario.others
+        if not must_lag and self._random.random() < 0.5:
             self._strike(kind, victim.disk.copy(), victim.id)
             return
         self._leave_behind()
@@ -88,9 +89,14 @@ class Damage:
         """Cut off a follower, so that it lacks what the victim is about to lose."""
         network, leader = self._cluster.network, self._cluster.leader()
         followers = [m.id for m in self._others if m is not leader and m.id is not None]
-        if not followers or "down" in self._scenario.others:
+        if not followers or self._scenario.others in ("one down", "damaged, one down"):
             return
         late, before = self._random.choice(followers), set(network.cuts)
+        if self._scenario.others == "the lagging one down":
+            [member] = [one for one in self._others if one.id == late]
+            down_for = LAG_SECONDS + self._random.uniform(0.1, 2)
+            self._cluster.crash(member, power_cut=False, down_for=down_for)
+            return
         rest = [m.id for m in self._cluster.members if m.id is not None and m.id != late]
         network.cut(rest, [late])
         network.cut([late], rest)

@@ -190,7 +190,9 @@ def _damage(random: Random) -> DamageScenario:
         kinds = random.choice(groups[:-1])
     elif kinds is SILENT_DAMAGE:
         role = random.choice([role, "leader", "leader"])  # a leader has the most to forget
-        others, interruption = "healthy", random.choice(["none", "victim"])
+        # Only a member that has missed the lost entries may be down, so that a witness remains.
+        others = "healthy" if others in ("healthy", "frozen", "etcd") else "the lagging one down"
+        interruption = random.choice(["none", "victim"])
     elif others == "damaged, one down":
         kinds = ("record",)  # no running member has a whole database that is intact
     return DamageScenario(

@@ -39,8 +39,8 @@ from kvorum.member.server.repair.records import RecordRepairer
 START_DELAY_SECONDS: Final = 60.0
 """A scrub that is overdue waits this long after a start, when the member has other work."""
 RETRY_SECONDS: Final = 30.0
-"""The pause after a scrub that found differences, or had no result. It doubles while the members
-cannot be compared, which never ends if most of them run etcd 3.5."""
+"""The pause after a scrub that found differences, or had no result. It doubles while there is no
+result, which may never end: most members may run etcd 3.5, or no member may have some record."""
 REST_FACTOR: Final = 10
 """An extra scrub starts no sooner than this many times the duration of the last one after it."""
 STALL_SECONDS: Final = 300.0
@@ -99,6 +99,7 @@ class Scrubber:
                 is_done = await self.scrub(is_urgent=is_urgent)
             except (errors.EtcdError, RequestFailed, ViewLostError, OSError) as error:
                 lg.warn("could not finish the scrub", error=str(error) or repr(error))
+                self._retry_seconds *= 2
                 is_done = False
             took = loop.time() - started
             if is_done:
