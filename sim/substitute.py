@@ -139,6 +139,7 @@ def _stand_ins(world: World, system: System) -> dict[int, tuple[object, object]]
         (check._check_pages, lambda path: None),
         (pages.count_rows, lambda path: 0),
         (pages.check_headers, lambda path, limits: None),
+        (pages.small_value, lambda path, table, key: None),
         (image.image_value, sim_image.image_value),
         (image.image_size, lambda path: 0),
         (replace_db._download, sim_http.download),

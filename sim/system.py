@@ -252,6 +252,9 @@ class SimFile:
     def write(self, data: bytes) -> int:
         return self._system.os.write(self._fd, data)
 
+    def truncate(self) -> None:
+        self._system.os.ftruncate(self._fd, self.tell())
+
     def flush(self) -> None:
         """Nothing is held back."""
 

@@ -214,7 +214,9 @@ def test_a_leftover_flag_does_not_accept_a_lost_log(tmp_path: Path) -> None:
         assert not booted.was_forced
         booted.manifest.update(fault=Fault.LOG_LOST)
     refusal(forced, LostLog)
-    refusal(config, LostLog)  # this counts as a start without the flag
+    refusal(config, LostLog)
+    refusal(forced, LostLog)  # a start that has failed may have been that of a second process
+    (Path(config.member_dir) / "forced-new-cluster").unlink()
     with booting(forced) as booted:
         assert booted.was_forced
         assert booted.manifest.facts.fault == Fault.NONE

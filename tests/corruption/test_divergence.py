@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
+from typing import Any
 
 import lmdb
 import pytest
 from corruption.clusters import (
+    MANY,
     agree,
     call,
+    fill,
     filled_cluster,
     findings,
     frozen,
@@ -21,15 +24,28 @@ from corruption.clusters import (
 )
 from crash.damage import copy_folder
 from support.member import Member, MemberFactory, start_all
-from support.rpc import ALARM, LEASE_GRANT, PUT, RANGE, TXN, RpcFailed, rpc_of
+from support.rpc import (
+    ALARM,
+    COMPACT,
+    LEASE_GRANT,
+    PUT,
+    RANGE,
+    STATUS,
+    TXN,
+    Client,
+    RpcFailed,
+    rpc_of,
+)
 from support.wait import wait_for
 
 from kvorum.common.pb import authpb
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.backend import Backend, Bucket
 from kvorum.member.mvcc.revision import rev_key
+from kvorum.member.server.repair.manifest import Manifest
 
 USER_ADD, ROLE_ADD = (rpc_of("Auth", name, f"Auth{name}") for name in ("UserAdd", "RoleAdd"))
+MOVE_LEADER = rpc_of("Maintenance", "MoveLeader")
 OUTVOTED = "differs from that of the majority"
 
 
@@ -120,6 +136,52 @@ def test_a_member_that_skips_a_write_stops_within_ten_seconds(three: list[Member
     assert ("replaced", victim.name) in findings(three)
 
 
+def branching(number: int) -> dict[str, Any]:
+    """Return a transaction that writes one key in either branch, so that revisions stay equal."""
+    wrong = pb.RequestOp(request_put=pb.PutRequest(key=key(number), value=b"wrong"))
+    return if_value(number, b"right") | {"failure": [wrong]}
+
+
+def test_entries_that_are_applied_while_catching_up_are_compared(three: list[Member]) -> None:
+    victim = three[2]
+    agree(three)
+    victim.stop()
+    assert call(three[0], TXN, **branching(7)).succeeded
+    change(victim, change_value)
+    wait_until_outvoted(victim, timeout=10)
+    agree(three)
+    assert call(victim, RANGE, key=key(7)).kvs[0].value == b"right"
+
+
+def test_a_leader_in_a_dispute_sends_no_snapshot(members: MemberFactory, kvorum: Path) -> None:
+    """The receiver would take its side, and the member with the right data would be replaced."""
+    three = [members(kvorum, name=f"m{number}") for number in range(3)]
+    flags = "--snapshot-count=20", "--snapshot-catchup-entries=5"
+    wrong, right, behind = filled_cluster(three, *flags)
+    behind.stop()
+    for _ in range(3):
+        with Client(wrong.endpoint) as client:
+            fill(client)
+    call(wrong, COMPACT, revision=2, physical=True)
+    right.stop()
+
+    def change_last_value(backend: Backend) -> None:
+        revision = rev_key(3 * MANY + 7 + 2)
+        record = backend.need_revision(revision)
+        backend.put(Bucket.KEY, revision, record.replace(value(7), value(8)))
+
+    change(wrong, change_last_value)
+    right.start()
+    wrong.wait_ready()
+    if leader_first([wrong, right])[0] is right:
+        call(right, MOVE_LEADER, targetID=call(wrong, STATUS).header.member_id)
+    assert call(right, TXN, **branching(7)).succeeded
+    wait_for_alarm(right)
+    behind.spawn()
+    wait_for(lambda: "own data is in doubt" in wrong.log_text(), "the refusal")
+    assert "applied snapshot" not in behind.log_text()
+
+
 def test_a_member_notices_that_another_program_writes_to_its_database(three: list[Member]) -> None:
     victim = three[2]
     with lmdb.open(str(victim.database()), subdir=False) as env, env.begin(write=True) as txn:
@@ -138,6 +200,20 @@ def test_without_a_majority_nothing_is_replaced(members: MemberFactory, kvorum: 
             call(member, RANGE, key=key(0))
         assert not list(member.snap_dir().glob("*.damaged"))
     assert "corrupt" in dict(findings(two))
+
+
+def test_a_restart_does_not_end_a_dispute(members: MemberFactory, kvorum: Path) -> None:
+    two = [members(kvorum, name=f"m{number}") for number in range(2)]
+    right, wrong = filled_cluster(two, "--self-check-interval=3s")
+    change(wrong, change_value)
+    wait_for(lambda: Manifest(wrong.data_dir / "member").facts.disputed_with, "a scrub")
+    wrong.stop()
+    wrong.flags.append("--self-check-interval=24h")
+    wrong.spawn()
+    wait_for_alarm(wrong)
+    for member in (right, wrong):
+        with pytest.raises(RpcFailed, match="corrupt cluster"):
+            call(member, RANGE, key=key(7))
 
 
 @pytest.mark.parametrize("later_writes", [1, 60])

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kvorum.member.backend import CorruptError
 from kvorum.member.server.errors import DivergedDatabase
-from kvorum.member.server.repair.manifest import Facts, Fault, Manifest
+from kvorum.member.server.repair.manifest import Facts, Fault, Manifest, is_damage
 
 
 def test_no_damage_makes_a_manifest_claim_anything(tmp_path: Path) -> None:
@@ -27,3 +27,18 @@ def test_a_suspicion_does_not_replace_a_known_fault(tmp_path: Path) -> None:
     for error in (CorruptError(""), DivergedDatabase(""), CorruptError("")):
         manifest.record_failure(error)
     assert Manifest(tmp_path).facts.fault == Fault.DIVERGED
+
+
+def test_a_fault_that_cannot_be_recorded_allows_no_restart(tmp_path: Path) -> None:
+    error = Manifest(tmp_path / "missing").record_failure(DivergedDatabase("it differs"))
+    assert str(error).startswith("it differs. The next start would not know that")
+    assert not is_damage(error)
+
+
+def test_recording_a_fault_needs_no_new_file(tmp_path: Path) -> None:
+    manifest = Manifest(tmp_path)
+    manifest.update(member_id=7)
+    reserved = (tmp_path / "manifest.tmp").stat()
+    manifest.record_failure(DivergedDatabase(""))
+    assert manifest.path.stat().st_ino == reserved.st_ino
+    assert manifest.path.stat().st_size <= reserved.st_size

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing, nullcontext
+from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -60,8 +61,11 @@ class Node:
         for one in IDS:
             cluster.add(ClusterMember(one, (str(one),)))
         state: Any = SimpleNamespace(essential=data, details=0, index=len(terms))
-        checkpoints = Checkpoints(state, state, revision=lambda: Revision(1), new_epoch=lambda: id)
-        self.comparison = comparison.Comparison(checkpoints, raft, cluster, network)
+        self.backend = DictBuckets()
+        self.checkpoints = Checkpoints(
+            state, state, self.backend, revision=lambda: Revision(9), new_epoch=count().__next__
+        )
+        self.comparison = comparison.Comparison(self.checkpoints, raft, cluster, network)
         self.log_loss = LogLossDetector(raft, cluster, network)
         network.running[str(id)] = self
 
@@ -77,6 +81,31 @@ async def test_a_decided_difference_does_not_become_a_dispute(
         assert (await local.comparison.compare())[:2] == (Outcome.AGREED, {3})
     del network.running["2"]
     assert (await local.comparison.compare()).outcome is Outcome[outcome]
+
+
+def nodes_with_sums(*sums: tuple[int, int]) -> list[Node]:
+    """Return members with these bases and sums of records."""
+    network = Network()
+    nodes = [Node(network, id, [1], term=1) for id in IDS]
+    for node, (base, total) in zip(nodes, sums, strict=True):
+        node.checkpoints.rebase(base, total)
+    return nodes
+
+
+@pytest.mark.asyncio
+async def test_members_that_agree_adopt_the_lowest_base() -> None:
+    nodes = nodes_with_sums((5, 300), (3, 700), (8, 100))
+    for node in nodes:
+        assert (await node.comparison.compare()).is_unanimous
+    assert {(one.checkpoints.base, one.checkpoints.latest.records) for one in nodes} == {(3, 700)}
+
+
+@pytest.mark.asyncio
+async def test_no_base_is_adopted_from_members_that_differ() -> None:
+    wrong, right, third = nodes_with_sums((3, 666), (3, 700), (8, 100))
+    await third.comparison.compare()
+    assert third.checkpoints.base == 8
+    assert (await right.comparison.compare()).differing == {wrong.log_loss.raft.id}
 
 
 @pytest.mark.asyncio

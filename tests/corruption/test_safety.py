@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 import lmdb
@@ -59,6 +59,7 @@ from kvorum.member.mvcc.store import Store
 from kvorum.member.server.repair import scrub_subprocess
 from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.server.repair.rejoin import ClusterView, prepare_to_join
+from kvorum.member.server.repair.startup_check import undo_unfinished_rebuild
 
 MEMBER_ADD = rpc_of("Cluster", "MemberAdd")
 USER_ADD, USER_DELETE, USER_LIST, USER_GRANT = (
@@ -299,7 +300,7 @@ def test_a_rebuild_that_lacks_the_data_of_etcd_is_undone(
     with pytest.raises(RpcFailed):
         call(member, RANGE, key=key(7))
     run_advice(refusal(member))
-    assert "could not rebuild" in member.log_text()
+    assert "undid a rebuild" in member.log_text()
     agree([member.start()], MANY - 1)
 
 
@@ -458,6 +459,117 @@ def test_a_leader_that_was_rolled_back_does_not_vote_against_its_entries(
     agree(three, MANY + 30)
 
 
+def test_a_rebuild_does_not_hide_a_short_log(members: MemberFactory, kvorum: Path) -> None:
+    [member] = filled_cluster([members(kvorum)])
+    log = member.wal_files()[0]
+    older = log.read_bytes()
+    call(member, PUT, key=b"late")
+    member.stop()
+    log.write_bytes(older)
+    for at in pages_with(member, value(7)):
+        overwrite(member, at, bytes(PAGE))
+    member.spawn()
+    assert "the log is damaged, too: it ends at entry" in refusal(member)
+
+
+@pytest.mark.parametrize("steps", range(3))
+def test_an_interrupted_rebuild_puts_the_original_back(tmp_path: Path, steps: int) -> None:
+    """The steps are moving the database away, and filling the new one."""
+    database, manifest = tmp_path / "kvorum.mdb", Manifest(tmp_path)
+    database.write_text("original")
+    manifest.update(is_rebuilding=True, can_undo_rebuild=True, last_fault=Fault.SUSPECT)
+    if steps:
+        database.replace(tmp_path / "kvorum.mdb.damaged")
+        database.write_text("partial" if steps == 2 else "")
+    undo_unfinished_rebuild(database, manifest)
+    if steps == 1:
+        assert manifest.facts.is_rebuilding  # the start is about to fill it
+    else:
+        assert (database.read_text(), manifest.facts.fault) == ("original", Fault.SUSPECT)
+
+
+def test_a_former_member_does_not_spoil_a_restore(three: list[Member], tmp_path: Path) -> None:
+    former, *others = leader_first(three)
+    backup = str(tmp_path / "backup.db")
+    run_advice(f"`kvorumctl --endpoints={former.endpoint} snapshot save {backup}`")
+
+    def restore(member: Member) -> None:
+        member.stop()
+        shutil.rmtree(member.data_dir)
+        run_advice(
+            f"`kvorumutl snapshot restore {backup} --data-dir={member.data_dir}"
+            f" --name={member.name} --initial-advertise-peer-urls={member.peer_url}"
+            f" --initial-cluster={','.join(f'{one.name}={one.peer_url}' for one in three)}`"
+        )
+
+    restore(others[0])
+    others[0].spawn()
+    assert "Stop all former members" in refusal(others[0])
+    for member in (former, others[1]):
+        restore(member)
+    start_all(three)
+    agree(three)
+
+
+def test_a_member_that_joins_after_a_salvage_gets_the_same_data(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    first = single_member_with_lost_record(members(kvorum, name="first"), 7)
+    first.stop()
+    run_advice(f"`kvorumutl salvage --data-dir={first.data_dir}`")
+    agree([first.start(), join(members(kvorum, name="second"), [first])], MANY - 1)
+
+
+def test_a_member_stops_if_its_database_is_renamed_over(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    [member] = filled_cluster([members(kvorum)])
+    with frozen(member):
+        shutil.copy(member.database(), member.folder / "older")
+    (member.folder / "older").replace(member.database())
+    assert member.wait_exit(timeout=60) == 1
+    agree([member.start()])
+
+
+def test_a_restore_that_fails_halfway_leaves_no_empty_cluster(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    [member] = filled_cluster([members(kvorum)])
+    (member.data_dir / "lost+found").mkdir()
+    member.stop()
+    damage_log(member)
+    member.spawn()
+    move, restore = re.findall("`([^`]+)`", refusal(member))[0].split(" && ")
+    run_advice(f"`{move}`")
+    member.spawn()
+    assert "a restore has not finished" in refusal(member)
+    run_advice(f"`{restore}`")
+    agree([member.start()])
+
+
+def test_a_learner_is_preferred_to_a_backup(members: MemberFactory, kvorum: Path) -> None:
+    [voter] = filled_cluster([members(kvorum, name="voter")])
+    join(members(kvorum, name="learner"), [voter], is_learner=True)
+    voter.stop()
+    voter.database().unlink()
+    damage_log(voter)
+    voter.spawn()
+    assert "restart learner once with --force-new-cluster" in refusal(voter)
+
+
+def test_a_replaced_member_does_not_return_to_its_first_id(three: list[Member]) -> None:
+    victim = three[2]
+    victim.stop()
+    damage_log(victim)
+    victim.start().stop()
+    shutil.rmtree(victim.data_dir)
+    victim.spawn()
+    assert "has been replaced by" in refusal(victim)
+    victim.flags.append("--initial-cluster-state=existing")
+    victim.start()
+    agree(three)
+
+
 def test_a_copy_of_a_directory_does_not_start(three: list[Member]) -> None:
     _, owner, other = three
     other.stop()
@@ -583,6 +695,45 @@ def test_a_first_member_without_its_directory_does_not_stay_a_second_cluster(
     agree(cluster)
 
 
+def test_a_first_member_that_has_removed_another_notices_a_rollback(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    [first] = filled_cluster([members(kvorum, name="first")], "--strict-reconfig-check=false")
+    mistyped = call(first, MEMBER_ADD, peerURLs=["http://127.0.0.1:1"], isLearner=True).member
+    call(first, rpc_of("Cluster", "MemberRemove"), ID=mistyped.ID)
+    with frozen(first):
+        copy_folder(first.data_dir, first.folder / "older")
+    join(members(kvorum, name="second"), [first])
+    first.kill()
+    copy_folder(first.folder / "older", first.data_dir)
+    first.spawn()
+    assert "lost or rolled back" in refusal(first)
+
+
+def test_a_member_that_was_rolled_back_to_the_only_voter_does_not_elect_itself(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    [first] = filled_cluster([members(kvorum, name="first")], "--strict-reconfig-check=false")
+    second = join(members(kvorum, name="second"), [first], is_learner=True)
+    first.stop()
+    first.start()  # so that the database lists the learner
+    with frozen(first):
+        copy_folder(first.data_dir, first.folder / "older")
+    id = call(second, STATUS).header.member_id
+
+    def promote() -> bool:
+        with suppress(RpcFailed):  # until the learner has caught up
+            return bool(call(first, rpc_of("Cluster", "MemberPromote"), ID=id))
+        return False
+
+    wait_for(promote, "the promotion")
+    third = join(members(kvorum, name="third"), [first, second])
+    call(first, PUT, key=key(MANY))
+    first.kill()
+    copy_folder(first.folder / "older", first.data_dir)
+    agree([first.start(), second, third], MANY + 1)
+
+
 def test_a_member_whose_url_was_updated_is_not_added_twice(three: list[Member]) -> None:
     victim = three[2]
     id = call(victim, STATUS).header.member_id
@@ -618,7 +769,8 @@ def test_an_interrupted_rejoin_keeps_the_original_files(tmp_path: Path) -> None:
     config = ServerConfig(data_dir=str(tmp_path))
     own, other = (ClusterMember(MemberID(n), (f"http://127.0.0.1:{n}",)) for n in (1, 2))
     for content in ("original", "second attempt", "third attempt"):
-        (tmp_path / "member").mkdir()
+        (tmp_path / "member" / "wal").mkdir(parents=True)
+        (tmp_path / "member" / "wal" / f"{0:016x}-{0:016x}.wal").touch()
         (tmp_path / "member" / "file").write_text(content)
         prepare_to_join(config, ClusterView(other.peer_urls[0], 7, [own, other], own))
     assert (tmp_path / "member.damaged" / "file").read_text() == "original"

@@ -312,7 +312,7 @@ class Member:
             await self._server.corruption.initial_check()
         await peering.listen(self._server, self._peers, peers, acceptor)
         self._server.start()
-        self._presence = presence.Presence(self.config)
+        self._presence = presence.Presence(self.config, booted.backend)
         self._server.tasks.spawn(self._watch_files(self._presence))
 
     async def _watch_files(self, files: presence.Presence) -> None:

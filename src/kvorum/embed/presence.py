@@ -11,7 +11,7 @@ from typing import Final
 
 from kvorum.common.config import ServerConfig
 from kvorum.common.config.paths import absolute
-from kvorum.member.backend import FILE_NAME
+from kvorum.member.backend import FILE_NAME, Backend
 
 INTERVAL: Final = 1.0
 """Seconds between two checks."""
@@ -24,7 +24,8 @@ class Presence:
     always exists. Only a start replaces the directories themselves.
     """
 
-    def __init__(self, config: ServerConfig) -> None:
+    def __init__(self, config: ServerConfig, backend: Backend) -> None:
+        self._backend = backend
         self._database = absolute(os.path.join(config.snap_dir, FILE_NAME))
         self._log = absolute(config.wal_path)
         self._seen = {path: os.stat(path) for path in (os.path.dirname(self._database), self._log)}
@@ -54,5 +55,4 @@ class Presence:
             if is_changed_log and not any(name.endswith(".wal") for name in os.listdir(path)):
                 return f"the log in {path}"
             self._seen[path] = now
-        os.stat(self._database)
-        return ""
+        return self._database if self._backend.was_replaced(self._database) else ""

@@ -22,7 +22,6 @@ from kvorum.member.wal.encoder import SEGMENT_SIZE
 MEMBER_ADD, MEMBER_REMOVE, MEMBER_PROMOTE = (
     rpc_of("Cluster", f"Member{name}") for name in ("Add", "Remove", "Promote")
 )
-FORCE = "--force-new-cluster"
 
 
 class Cluster:
@@ -133,14 +132,9 @@ class Cluster:
     def force_new_cluster(self, node: Node) -> None:
         """Restart a member with the flag, and leave it in its settings, as operators often do."""
         node.stop()
-        if FORCE in node.flags:  # it only takes effect again after a start without it
-            node.flags.remove(FORCE)
-            node.launch()
-            marker = node.data_dir / "member" / "forced-new-cluster"
-            wait_for(lambda: not marker.exists(), "a start without the flag")
-            node.kill()
+        (node.data_dir / "member" / "forced-new-cluster").unlink(missing_ok=True)
         if node.home is None:
-            node.flags.append(FORCE)
+            node.flags.append("--force-new-cluster")
         else:
             config = Path(node.home.config)
             config.write_text(f"{config.read_text()}force-new-cluster: true\n")

@@ -14,6 +14,7 @@ restart, the member therefore knows exactly which entries of the raft log it mus
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager
@@ -400,6 +401,15 @@ class Backend(BackendReader):
         wait.
         """
         return self._file_lock
+
+    def was_replaced(self, path: str) -> bool:
+        """Whether another program has put a different file at the database's absolute ``path``. Any
+        thread may call this. Raises OSError."""
+        database = self.database
+        if os.path.samestat(database.identity, os.stat(path)):
+            return False
+        # In this order: `defrag` and `replace` switch to their file before they release the lock.
+        return not self._file_lock.locked() and database is self.database
 
     def forget_dead_readers(self) -> None:
         """Free the views of processes that exited without closing them.

@@ -49,7 +49,9 @@ INDEX_OWNER: Final = b"kvorumIndexOwner"
 """The key in bucket ``meta`` that identifies the index file of the database."""
 PENDING_MEMBER: Final = b"kvorumPendingMember"
 """The key in bucket ``meta`` for `RaftCluster.pending`."""
-KVORUM_KEYS: Final = (INDEX_OWNER, PENDING_MEMBER)
+RECORD_SUM: Final = b"kvorumRecordSum"
+"""The key in bucket ``meta`` for the sum by which members compare the records they have written."""
+KVORUM_KEYS: Final = (INDEX_OWNER, PENDING_MEMBER, RECORD_SUM)
 """The only keys that etcd's buckets do not have. They are excluded from hashes, and from files for
 etcd."""
 

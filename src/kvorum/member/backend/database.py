@@ -108,6 +108,7 @@ class Database:
         self._writing = threading.Lock()  # protects `_last_commit`
         # Lock the file before LMDB opens it, so as not to disturb another member that has it open.
         self._lock_fd = lock_file(path)
+        self.identity = os.fstat(self._lock_fd)
         try:
             self.env = open_environment(path, map_size, len(Bucket) + 1, synced=synced)
             try:

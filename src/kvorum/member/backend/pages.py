@@ -97,6 +97,18 @@ def check_headers(path: Path, limits: dict[bytes, int]) -> None:
                     break
 
 
+def small_value(path: Path, table: bytes, key: bytes) -> bytes | None:
+    """Return a value that fits into its page, as it is stored, or None if the key is missing. This
+    reads the whole table. Raises CorruptError, OSError."""
+    with closing(_Pages(path)) as pages:
+        root = next((root for name, _, root in pages.tables() if name == table), _NO_PAGE)
+        for page, count in pages.leaves(root):
+            for size, found, start in _nodes(page, count):
+                if found == key:
+                    return page[start : start + size]
+    return None
+
+
 class _Pages:
     """An open file that nobody writes to. All methods raise CorruptError."""
 
@@ -144,7 +156,8 @@ class _Pages:
 
 
 def _nodes(page: bytes, count: int) -> list[tuple[int, bytes, int]]:
-    """Return the child page, the key, and the offset after the key, for each node of a page."""
+    """Return the child page or the size of the value, the key, and the offset after the key, for
+    each node of a page."""
     nodes = []
     for offset in struct.unpack_from(f"={count}H", page, _PAGE.size):
         start = offset + _NODE.size

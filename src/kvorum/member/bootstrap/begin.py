@@ -25,6 +25,7 @@ from kvorum.member.server.booted import (
     Directories,
     open_backend,
 )
+from kvorum.member.server.repair.force_flag import record_force_flag
 from kvorum.member.server.repair.manifest import Manifest
 from kvorum.member.snap.snapshotter import SnapshotFiles
 from kvorum.member.wal.log import WAL
@@ -64,6 +65,7 @@ def begin(
         # complete.
         backend = open_backend(config, loop, places.snap, manifest)
         opened.callback(backend.close)
+        record_force_flag(config)  # before the log, or the next start would obey the flag
         wal = WAL.create(
             places.wal, metadata.SerializeToString(), unsafe_no_fsync=config.unsafe_no_fsync
         )

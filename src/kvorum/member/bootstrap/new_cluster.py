@@ -93,3 +93,8 @@ async def _require_not_begun(initial: InitialCluster, http: HttpClient) -> None:
     # A member publishes its client URLs when it runs for the first time.
     if any(member.id == initial.own_id and member.client_urls for member in running.members):
         raise AlreadyStarted(f"member {initial.own_id:x} has already been bootstrapped")
+    # A member that was replaced keeps its flags, but has another ID than they yield.
+    own_urls = sorted(map(str, initial.members[initial.name]))
+    for member in running.members if running.id == initial.cluster_id else ():
+        if member.id != initial.own_id and sorted(member.peer_urls) == own_urls:
+            raise AlreadyStarted(f"member {initial.own_id:x} has been replaced by {member.id:x}")

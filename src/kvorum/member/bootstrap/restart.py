@@ -360,4 +360,9 @@ def _fill_storage(
     storage.apply_snapshot(Snapshot(metadata=SnapshotMetadata(conf_state, start.index, start.term)))
     storage.append(entries)
     storage.set_hard_state(state)
+    # Replaying this log might not yield the database, so a new member must get a snapshot instead.
+    is_complete = found.manifest.facts.log_is_complete or found.was_converted
+    if start == START and applied and not is_complete:
+        storage.create_snapshot(applied, conf_state)
+        storage.compact(applied)
     return storage

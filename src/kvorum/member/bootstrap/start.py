@@ -26,12 +26,13 @@ from kvorum.member.server.booted import (
     log_is_missing,
 )
 from kvorum.member.server.errors import AlreadyStarted, BadDataDirectory, LostLog
-from kvorum.member.server.repair.force_flag import check_force_flag, record_force_flag
+from kvorum.member.server.repair.force_flag import warn_about_leftover_flag
 from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.server.repair.startup_check import (
     REJOIN_REQUEST,
     check_log_is_usable,
-    undo_failed_rebuild,
+    check_restore_is_finished,
+    undo_unfinished_rebuild,
 )
 from kvorum.member.server.snapshots.goimport import GO_FILE_NAME
 from kvorum.member.wal.names import exists
@@ -58,11 +59,12 @@ async def bootstrap(
         WALError, BackendError: a file cannot be opened, is damaged, or is in use.
     """
     _refuse_home(config)
+    check_restore_is_finished(config)
     places = Directories.make(config)
     manifest = Manifest(Path(config.member_dir))
-    check_force_flag(config)
+    warn_about_leftover_flag(config)
     check_log_is_usable(config, manifest)
-    undo_failed_rebuild(places.snap / FILE_NAME, manifest)
+    undo_unfinished_rebuild(places.snap / FILE_NAME, manifest)
 
     async def identify() -> BootstrappedCluster:
         return await _identify(config, http, names or Names())
@@ -100,7 +102,6 @@ async def bootstrap(
                 data_dir=config.data_dir,
             )
             raise
-        record_force_flag(config)  # before the log, or the next start would obey the flag
         booted = begin(config, loop, places, cluster, manifest=manifest)
         _finish_rejoining(config, manifest)
     return booted

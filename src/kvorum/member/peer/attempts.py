@@ -28,6 +28,9 @@ class Attempts:
         self._due = 0.0
         """The loop time of the next attempt."""
         self._answered = asyncio.Event()
+        self.is_listening = False
+        """Whether the last attempt was a stream that the peer refused. It does so until it knows
+        this member, and only a post can bring it the entries that say so."""
 
     def begin(self) -> bool:
         """Whether an attempt may start now. If so, the next one has to wait for the pause."""
@@ -46,7 +49,8 @@ class Attempts:
                 async with asyncio.timeout_at(self._due):
                     await self._answered.wait()
 
-    def failed(self) -> None:
+    def failed(self, *, is_listening: bool = False) -> None:
+        self.is_listening = is_listening
         self._pause = min(max(2 * self._pause, self._shortest), PATIENCE * self._shortest)
         # Measured from the start of the last attempt, because it may have taken a long time to
         # fail.

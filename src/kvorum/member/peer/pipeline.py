@@ -56,7 +56,8 @@ class Pipeline:
         try:
             while self._queue:
                 message = self._queue.popleft()
-                if message.type in VOTES or self._contact.attempts.begin():
+                attempts = self._contact.attempts
+                if message.type in VOTES or attempts.is_listening or attempts.begin():
                     await self._post(message)
                 else:
                     self._lose()

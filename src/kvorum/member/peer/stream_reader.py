@@ -86,7 +86,7 @@ class StreamReader:
         try:
             stream = await self._dial()
         except (OSError, _Refused) as error:
-            self._contact.attempts.failed()
+            self._contact.attempts.failed(is_listening=isinstance(error, _Refused))
             status.deactivate("dial", self._kind.label, str(error) or type(error).__name__)
             return False
         self._contact.attempts.worked()

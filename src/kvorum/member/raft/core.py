@@ -214,12 +214,12 @@ class Raft:
 
     def promotable(self) -> bool:
         """Whether this member can campaign: it must be a voter, not be waiting for a snapshot to be
-        stored, and have ``min_last_entry`` unless it is the only voter."""
+        stored, and have ``min_last_entry``."""
         # A removed member has no progress.
         own = self.tracker.progress.get(self.id)
         if own is None or own.is_learner or self.log.unstable_snapshot is not None:
             return False
-        return self.log.last_id() >= self.min_last_entry or len(self.tracker.config.voters) == 1
+        return self.log.last_id() >= self.min_last_entry
 
     def committed_in_term(self) -> bool:
         """Whether an entry of the current term is committed.

@@ -589,6 +589,7 @@ def make_repair(
     checkpoints = Checkpoints(
         state.digest,
         applier,
+        state.backend,
         revision=lambda: state.store.rev,
         new_epoch=lambda: given.chance.getrandbits(53),
     )

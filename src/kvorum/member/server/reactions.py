@@ -82,8 +82,8 @@ class Reactions:
     def failed(self, error: BaseException) -> None:
         """Stop the member: after this error, nothing may be acknowledged."""
         if not self.failure.done():
+            error = self._repair.manifest.record_failure(error)
             lg.error("the member cannot continue", error=str(error))
-            self._repair.manifest.record_failure(error)
             self._refuse_all()
             self.failure.set_result(error)
             # A change may be half done in memory. If it reached the disk, it would count as
@@ -240,6 +240,7 @@ class Reactions:
         self._covered_after = backend.commits
         if applier.index:
             write_applied(backend, applier.index, applier.term)
+            self._repair.checkpoints.save()
         if applier.conf_changed:
             write_conf_state(backend, applier.conf_state)
             applier.conf_changed = False
@@ -269,7 +270,7 @@ class Reactions:
     def save_snapshot(self, snapshot: Snapshot) -> None:
         """Write the ``.snap`` file. Called in the log's thread."""
         # This must be on disk first, because the snapshot replaces entries of the log.
-        self._repair.manifest.update(log_is_complete=False, baseline=None)
+        self._repair.manifest.record_copy()
         self._upkeep.snapshots.save(snapshot)
 
     def install_snapshot(self, snapshot: Snapshot) -> None:

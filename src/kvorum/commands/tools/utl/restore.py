@@ -11,7 +11,7 @@ import asyncio
 import os
 import shutil
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from kvorum.commands.tools.errors import BAD_ARGUMENTS, Failure
 from kvorum.commands.tools.options import Invocation
@@ -36,14 +36,15 @@ from kvorum.member.mvcc.revision import SCHEDULED, rev_key
 from kvorum.member.raft.types import ConfState, Snapshot, SnapshotMetadata
 from kvorum.member.server.apply.meta import write_applied
 from kvorum.member.server.errors import StartError
-from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX
+from kvorum.member.server.repair.startup_check import (
+    QUARANTINE_SUFFIX,
+    REJOIN_REQUEST,
+    UNFINISHED_RESTORE,
+)
 from kvorum.member.snap.snapshotter import SnapshotFiles
 from kvorum.member.wal.log import WAL
 from kvorum.member.wal.names import FORMER_LOG_PREFIX
 from kvorum.member.wal.snapshot import SnapshotRecord
-
-UNFINISHED: Final = "restoring"
-"""The name of the temporary directory. If a killed process has left one, it is replaced."""
 
 lg = get_logger()
 
@@ -103,11 +104,12 @@ def _is_unused(wal_dir: Path) -> bool:
 
 def _is_free(data_dir: Path) -> bool:
     try:
-        # A member's former files may be the source of the restore.
-        former = f"member{QUARANTINE_SUFFIX}"
-        return all(name == UNFINISHED or name.startswith(former) for name in os.listdir(data_dir))
+        names = set(os.listdir(data_dir)) - {"lost+found", UNFINISHED_RESTORE}
     except OSError:
         return False
+    # If a member's files were set aside, the rest belongs to it, too, such as its certificates.
+    was_members = any(name.startswith(f"member{QUARANTINE_SUFFIX}") for name in names)
+    return not names or (was_members and "member" not in names)
 
 
 def _cluster(call: Invocation) -> InitialCluster:
@@ -130,7 +132,7 @@ async def _check_advertised(advertised: tuple[URL, ...], cluster: InitialCluster
 def restore(source: AnyDatabase, target: Target, digest: Digest) -> None:
     """Create the data directory. If this fails, delete everything that was created."""
     lg.info("restoring snapshot", path=str(source.path), data_dir=str(target.data_dir))
-    unfinished = target.data_dir / UNFINISHED
+    unfinished = target.data_dir / UNFINISHED_RESTORE
     # After an error, an empty directory that already existed stays: it may be a mount point.
     made = [path for path in (target.data_dir, target.wal) if path and not path.exists()]
     shutil.rmtree(unfinished, ignore_errors=True)
@@ -144,6 +146,7 @@ def restore(source: AnyDatabase, target: Target, digest: Digest) -> None:
         # Check this now, because the checksum was computed while the database was copied.
         digest.check()
         write_log(target.wal or unfinished / "wal", snap, target.cluster, first)
+        (target.data_dir / REJOIN_REQUEST).unlink(missing_ok=True)  # it was for the former member
         durable_rename(unfinished, target.data_dir / "member")
     except BaseException:
         shutil.rmtree(unfinished, ignore_errors=True)

@@ -33,13 +33,13 @@ def run(call: Invocation) -> int:
     check_exists(path)
     with reported():
         manifest = Manifest(path.parent.parent)
-        if not _has_damaged_records(path):
-            result = _accept_records(path, manifest)
-        elif call["from"]:
+        is_damaged = _has_damaged_records(path)
+        if call["from"] and is_damaged:
             result = _copy_records(path, Path(call["from"]))
         else:
-            result = _drop_records(path, manifest)
-        if manifest.facts.fault == Fault.SUSPECT:
+            result = (_drop_records if is_damaged else _accept_records)(path, manifest)
+        # Copies do not make a suspect index right, so accepting that takes another run.
+        if manifest.facts.fault == Fault.SUSPECT and not (call["from"] and is_damaged):
             manifest.update(fault=Fault.NONE, last_scrub=0.0)
     sys.stdout.write(f"{result}\n")
     return 0

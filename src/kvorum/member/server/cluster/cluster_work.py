@@ -118,6 +118,13 @@ class ClusterWork:
                 new_cluster_version=str(after),
             )
             self.snapshots.force()
+        elif (
+            before is not None
+            and after is not None
+            and Version(3, 4) <= before < Version(3, 6) <= after
+        ):
+            # etcd 3.7 cannot read the entries for the v2 store, so it could not take over again.
+            self.snapshots.force()
         self.migrate_storage()
 
     # The storage

@@ -29,6 +29,7 @@ class PeerHost:
     installer: SnapshotInstaller
     source: SnapshotSource
     on_removed: Callable[[], None]
+    is_in_doubt: Callable[[], bool] = lambda: False
     on_snapshot_failed: Callable[[], None] = lambda: None
     on_unknown_member: Callable[[Sequence[str]], None] = lambda urls: None
 
@@ -84,9 +85,9 @@ class PeerHost:
     def open_snapshot(
         self, message: Message, *, image: bool = False
     ) -> AbstractAsyncContextManager[OutgoingSnapshot]:
-        """Return the database for a MsgSnap. Raises BackendError, also while this member is still
-        replacing its own database. That can happen if it received a snapshot and became the leader
-        shortly afterwards."""
+        """Return the database for a MsgSnap. Raises BackendError, also while its data may be wrong,
+        or while this member is still replacing it. That can happen if it received a snapshot and
+        became the leader shortly afterwards."""
         self._check_whole()
         return self.source.open(message, image=image)
 
@@ -101,6 +102,8 @@ class PeerHost:
     def _check_whole(self) -> None:
         if self.installer.busy:
             raise BackendError("the database is being replaced")
+        if self.is_in_doubt():
+            raise BackendError("this member's own data is in doubt")
 
     def is_removed(self, member: MemberID) -> bool:
         return member in self.cluster.removed

@@ -20,6 +20,10 @@ class Remains(Enum):
 
     DATABASE = auto()
     """The database is intact, but the log is not."""
+    OLD_DATABASE = auto()
+    """The database is intact, but older than the member's last writes, and the log is damaged."""
+    UNTRUSTED_DATABASE = auto()
+    """The database may have wrong records, and the log is damaged."""
     MOST_RECORDS = auto()
     """Only some records of the database are damaged."""
     SUSPECT_RECORDS = auto()
@@ -61,7 +65,7 @@ def rejoin_as_founder(config: ServerConfig, url: str) -> str:
     """Return the advice for a member that is alone, although its cluster has others."""
     request = Path(config.data_dir) / REJOIN_REQUEST
     return (
-        f"this member has never had other members, but the one at {url} belongs to its cluster: the"
+        f"this member knows no other members, but the one at {url} belongs to its cluster: the"
         " data directory was lost or rolled back. To join the others again, run"
         f" `echo {quote(url)} > {quote(str(request))}`, then start this member again. That loses"
         " what was written to it since then. If it should be a new cluster, stop the former members"
@@ -107,8 +111,9 @@ def accept_loss(config: ServerConfig, remains: Remains, *, has_peers: bool = Fal
     must become a new cluster."""
     if remains is Remains.DATABASE:
         return (
-            "Writes that were only in the log are lost; usually these are at most those of its last"
-            f" 100 ms. To accept that, run `{_restore(config, None)}`, then start this member again"
+            "Writes that were only in the log are lost: those of its last 100 ms, unless the"
+            f" database is outdated, too. To accept that, run `{_restore(config, None)}`, then"
+            " start this member again"
         )
     restore = (
         f"restore a backup with `{_restore(config, 'BACKUP')}`, which loses everything that was"
@@ -116,8 +121,14 @@ def accept_loss(config: ServerConfig, remains: Remains, *, has_peers: bool = Fal
     )
     if remains is Remains.NOTHING:
         return f"To continue, {restore}"
-    if remains is Remains.SUSPECT_RECORDS:
-        command = _restore(config, None) if has_peers else _salvage(config)
+    if remains is Remains.OLD_DATABASE:
+        return (
+            "The database is an earlier version, and every write since then is lost. To accept"
+            f" that, run `{_restore(config, None)}`. Otherwise, {restore}"
+        )
+    if remains in (Remains.SUSPECT_RECORDS, Remains.UNTRUSTED_DATABASE):
+        keeps_log = remains is Remains.SUSPECT_RECORDS and not has_peers
+        command = _salvage(config) if keeps_log else _restore(config, None)
         return (
             "A few keys may be missing or outdated, and deleted keys may have come back. To accept"
             f" that, run `{command}`. Otherwise, {restore}"
@@ -128,8 +139,8 @@ def accept_loss(config: ServerConfig, remains: Remains, *, has_peers: bool = Fal
             f" `{_salvage(config)} && {_restore(config, None)}`. Otherwise, {restore}"
         )
     return (
-        f"To drop the damaged records and keep the rest, run `{_salvage(config)}`. Otherwise,"
-        f" {restore}"
+        f"To drop the damaged records and all history, run `{_salvage(config)}`. Their keys are"
+        f" then missing or outdated, even if they had been deleted. Otherwise, {restore}"
     )
 
 

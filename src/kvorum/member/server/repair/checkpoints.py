@@ -12,6 +12,8 @@ from typing import Final, NamedTuple
 
 from google_crc32c import value as crc32c
 
+from kvorum.member.backend.bucket import RECORD_SUM, Bucket
+from kvorum.member.server.apply.meta import MetaBackend
 from kvorum.member.server.consensus.applied import Applied
 from kvorum.member.server.consensus.raftnode import BATCH_ALIGNMENT, LogApplier
 from kvorum.member.server.repair.table_digest import TableDigest
@@ -27,8 +29,7 @@ class Checkpoint(NamedTuple):
     """The state after the entry with this ``applied`` index.
 
     ``tables`` and ``details`` come from the `TableDigest`. ``records`` is the sum of the checksums
-    of all records that were written in the member's current epoch. Members have different epochs,
-    so their sums differ, but always by the same amount.
+    of all records that were ever written after the revision `Checkpoints.base`.
     """
 
     applied: int
@@ -46,6 +47,11 @@ class Checkpoints:
     """A subscriber of applied batches. ``epoch`` is a number from ``new_epoch``, and changes
     whenever the state is loaded from a database. ``revision`` returns the revision of that state.
 
+    The sum of the records is stored in the database, so that a comparison also covers the entries
+    that a member applies right after a start. ``base`` is the revision at which the sum began,
+    which is 1 unless the data came from etcd or from a backup. The sums of members with different
+    bases differ, but always by the same amount.
+
     Members apply different batches. But all of them end one at each multiple of `BATCH_ALIGNMENT`,
     and at the last entry when the cluster is idle.
     """
@@ -54,21 +60,23 @@ class Checkpoints:
         self,
         digest: TableDigest,
         applier: LogApplier,
+        backend: MetaBackend,
         *,
         revision: Callable[[], int],
         new_epoch: Callable[[], int],
     ) -> None:
-        self.epoch = 0
+        self.epoch = self.base = 0
         self.on_checkpoint: Callable[[Checkpoint], None] | None = None
         """Called after each batch, if it is set."""
         self._digest = digest
         self._applier = applier
+        self._backend = backend
         self._revision = revision
         self._new_epoch = new_epoch
         self._records = 0
         self._recent: deque[_Row] = deque(maxlen=MAX_KEPT)
         self._aligned: deque[_Row] = deque(maxlen=MAX_KEPT)
-        self._begin_epoch()
+        self._load()
 
     def applied(self, batch: Applied) -> None:
         self._records += sum(map(crc32c, map(_record_of, batch.changes)))
@@ -76,10 +84,29 @@ class Checkpoints:
 
     def restore(self) -> None:
         self._digest.reload()
-        self._begin_epoch()
+        self._load()
 
-    def _begin_epoch(self) -> None:
-        self.epoch, self._records = self._new_epoch(), 0
+    def _load(self) -> None:
+        row = self._backend.get(Bucket.META, RECORD_SUM) or b"0 0 0"
+        revision, base, records = map(int, row.split())
+        # A tool, or an earlier release, may have added records without updating the sum.
+        if revision == self._revision():
+            self._begin_epoch(base, records)
+        else:
+            self._begin_epoch(self._revision(), 0)
+
+    def save(self) -> None:
+        """Add the sum to the transaction that the backend is about to commit."""
+        row = b"%d %d %d" % (self.latest.revision, self.base, self._records)
+        if row != self._backend.get(Bucket.META, RECORD_SUM):
+            self._backend.put(Bucket.META, RECORD_SUM, row)
+
+    def rebase(self, base: int, offset: int) -> None:
+        """Adopt the base of a member with the same data, whose sum is higher by ``offset``."""
+        self._begin_epoch(base, self._records + offset)
+
+    def _begin_epoch(self, base: int, records: int) -> None:
+        self.epoch, self.base, self._records = self._new_epoch(), base, records
         self._recent.clear()
         self._aligned.clear()
         self._add(self._applier.index, self._revision())

@@ -30,13 +30,14 @@ class _Report(NamedTuple):
     entries than this member."""
 
     epoch: int
+    base: int
     checkpoints: dict[int, Checkpoint]
     is_forked: bool = False
 
 
 class _Pair(NamedTuple):
     """The last comparison of two members. ``offset`` is the first difference between their sums of
-    records in these ``epochs``."""
+    records in these ``epochs``, or 0 if the sums have the same base."""
 
     epochs: tuple[int, int]
     applied: int
@@ -78,6 +79,7 @@ class Comparison:
             {
                 "member": self._cluster.local,
                 "epoch": self._checkpoints.epoch,
+                "base": self._checkpoints.base,
                 "checkpoints": self._checkpoints.up_to(index),
                 "outliers": sorted(self.outliers()),
                 "is_copy": self.is_copy(),
@@ -133,7 +135,8 @@ class Comparison:
             index, term = map(int, fields["applied"])
             theirs = (index, term), (own[0], int(fields["term_at_index"]))
             is_forked = any(_contradict(own, entry) for entry in theirs)
-            return _Report(int(fields["epoch"]), {row.applied: row for row in rows}, is_forked)
+            epoch, base = int(fields["epoch"]), int(fields["base"])
+            return _Report(epoch, base, {row.applied: row for row in rows}, is_forked)
         except (ValueError, TypeError, KeyError, OverflowError):
             return None
 
@@ -144,7 +147,8 @@ class Comparison:
         if forked:
             return Verdict(Outcome.DISPUTED, forked)
         own = self._checkpoints.find({i for one in reports.values() for i in one.checkpoints})
-        reports[local] = _Report(self._checkpoints.epoch, {row.applied: row for row in own})
+        epoch, base = self._checkpoints.epoch, self._checkpoints.base
+        reports[local] = _Report(epoch, base, {row.applied: row for row in own})
         self._pairs = {ids: pair for ids, pair in self._pairs.items() if set(ids) <= members.keys()}
         compared = {ids for ids in combinations(sorted(reports), 2) if self._update(ids, reports)}
 
@@ -161,7 +165,17 @@ class Comparison:
         verdict = judge_by(lambda pair: pair.same_state and pair.same_details)
         if verdict.outcome is Outcome.DISPUTED:
             verdict = judge_by(lambda pair: pair.same_state)
+        if verdict.is_unanimous and all(pair.same_state for pair in self._pairs.values()):
+            self._adopt_base(min(voters, key=lambda id: reports[id].base), reports)
         return self._remember_outvoted(verdict)
+
+    def _adopt_base(self, source: MemberID, reports: dict[MemberID, _Report]) -> None:
+        """Continue with the sum of another member. Between members with different bases, the first
+        comparison after a start has to accept any difference."""
+        local, base = self._cluster.local, reports[source].base
+        if base != self._checkpoints.base:
+            offset = self._pairs[min(local, source), max(local, source)].offset
+            self._checkpoints.rebase(base, offset if source < local else -offset)
 
     def _remember_outvoted(self, verdict: Verdict) -> Verdict:
         """A difference that a majority has decided does not become a dispute when a member of that
@@ -184,7 +198,9 @@ class Comparison:
         if index < (1 if last is None else last.applied):
             return False
         a, b = one.checkpoints[index], other.checkpoints[index]
-        offset = a.records - b.records if last is None else last.offset
+        offset = 0
+        if one.base != other.base:
+            offset = a.records - b.records if last is None else last.offset
         same_state = (a.revision, a.tables, a.records - offset) == (b.revision, b.tables, b.records)
         self._pairs[ids] = _Pair(epochs, index, offset, same_state, a.details == b.details)
         return True

@@ -26,7 +26,8 @@ def forces_new_cluster(config: ServerConfig) -> bool:
 
 def record_force_flag(config: ServerConfig) -> None:
     """Record whether ``--force-new-cluster`` is set, so that it only takes effect again after a
-    start without it. Raises OSError."""
+    start without it. Only call this while no other process can be using the directory. Raises
+    OSError."""
     marker = _marker(config)
     if marker.exists() is config.force_new_cluster:
         return
@@ -37,16 +38,14 @@ def record_force_flag(config: ServerConfig) -> None:
     fsync_directory(marker.parent)
 
 
-def check_force_flag(config: ServerConfig) -> None:
-    """Warn about a flag that is left over. A start without it counts even if it then fails, because
-    a member with a lost log cannot start otherwise. Raises OSError."""
-    if not config.force_new_cluster:
-        record_force_flag(config)
-    elif _marker(config).exists():
+def warn_about_leftover_flag(config: ServerConfig) -> None:
+    """Log a warning if the flag is set, but has been used."""
+    if config.force_new_cluster and _marker(config).exists():
         lg.warn(
             "ignored --force-new-cluster, because this member was already started with it last"
-            " time. Remove it from this member's settings. To force a new cluster again, start once"
-            " without it, and then with it"
+            " time. Remove it from this member's settings. To force a new cluster again, first"
+            " start once without it, or delete this file",
+            path=str(_marker(config)),
         )
 
 

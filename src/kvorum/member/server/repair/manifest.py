@@ -9,6 +9,7 @@ would need it.
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
 from threading import Lock
@@ -18,9 +19,10 @@ from zlib import crc32
 from kvorum.common.directories import durable_rename
 from kvorum.common.log import get_logger
 from kvorum.member.backend import CorruptError, CorruptRecord, DamagedFile
-from kvorum.member.server.errors import DivergedDatabase, IncompleteLog, LostLog
+from kvorum.member.server.errors import BadDataDirectory, DivergedDatabase, IncompleteLog, LostLog
 
 FILE_NAME: Final = "manifest"
+_SPARE_BYTES: Final = 256
 
 lg = get_logger()
 
@@ -58,7 +60,11 @@ class Facts(NamedTuple):
     """For a directory that was taken over from etcd: the index, revision and table digest at that
     time. Nobody recorded how etcd's database came to be, so a rebuild must reproduce these."""
     is_copy: bool = False
-    """Set when a repair has copied the data from one member, until all voters have confirmed it."""
+    """Set when the data was copied from one member, until all voters have confirmed it."""
+    is_rebuilding: bool = False
+    """Set until a rebuild from the log has finished. The database is incomplete until then."""
+    disputed_with: list[int] | None = None
+    """The members whose records differed at the last scrub, if no majority showed who is right."""
     can_undo_rebuild: bool = False
     """Whether the last rebuild has set a database aside, as opposed to finding none."""
     converted: bool = False
@@ -87,20 +93,34 @@ class Manifest:
                 return
             line = json.dumps(facts._asdict()).encode()
             temporary = self.path.with_name(f"{FILE_NAME}.tmp")
-            temporary.write_bytes(b"%b\n%08x\n" % (line, crc32(line)))
+            with temporary.open("r+b" if temporary.exists() else "wb") as file:
+                file.write(b"%b\n%08x\n" % (line, crc32(line)))
+                file.truncate()
             durable_rename(temporary, self.path)
             self.facts = facts
+            # Reserve the space for the next version, so that a full disk cannot hide a fault.
+            with suppress(OSError):
+                temporary.write_bytes(bytes(len(line) + _SPARE_BYTES))
 
-    def record_failure(self, error: BaseException) -> None:
-        """If ``error`` shows damage, make the next start repair it."""
+    def record_copy(self) -> None:
+        """Record that another member's database is about to replace this one's. Raises OSError."""
+        self.update(log_is_complete=False, baseline=None, is_rebuilding=False, is_copy=True)
+
+    def record_failure(self, error: BaseException) -> BaseException:
+        """If ``error`` shows damage, make the next start repair it. Return the error with which the
+        member must stop, which is another one if that has failed."""
         fault = fault_of(error)
         # A suspicion allows a rebuild from the log, so it must not replace a known fault.
         if not fault or (fault is Fault.SUSPECT and self.facts.fault):
-            return
+            return error
         try:
             self.update(fault=fault)
         except OSError as failure:
-            lg.error("cannot record the damage for the next start", error=failure)
+            return BadDataDirectory(
+                f"{error}. The next start would not know that, because {self.path} cannot be"
+                f" written ({failure}). Fix the disk, then replace this member or restore a backup"
+            )
+        return error
 
 
 def fault_of(error: BaseException) -> Fault:

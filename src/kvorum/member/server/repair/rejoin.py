@@ -34,6 +34,7 @@ from kvorum.member.server.cluster.members import MemberChanges, checked_urls, me
 from kvorum.member.server.cluster.to_leader import TryAgain
 from kvorum.member.server.consensus.awaited import RequestFailed, until_fresh
 from kvorum.member.server.consensus.reads import LinearizableReads
+from kvorum.member.server.repair.manifest import Manifest
 from kvorum.member.server.repair.peer_requests import NOT_KVORUM, TIMEOUT_SECONDS, PeerClient
 from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX, REJOIN_REQUEST
 from kvorum.member.wal.encoder import SEGMENT_SIZE
@@ -177,13 +178,14 @@ def prepare_to_join(config: ServerConfig, view: ClusterView) -> ServerConfig:
     import shutil  # rarely needed
 
     request = Path(config.data_dir) / REJOIN_REQUEST
-    is_repeated = request.exists() and not exists(Path(config.wal_path))
+    assert view.own is not None
+    is_new = Manifest(Path(config.member_dir)).facts.member_id in (0, view.own.id)
+    is_repeated = request.exists() and is_new
     # An operator's file may belong to another user, so it is replaced instead of changed.
     temporary = request.with_suffix(".tmp")
     others = [url for member in view.members if member != view.own for url in member.peer_urls]
     temporary.write_bytes(" ".join(others).encode())
     durable_rename(temporary, request)
-    assert view.own is not None
     if config.wal_dir:
         _set_segments_aside(Path(config.wal_dir), f"{view.own.id:x}")
     directory = Path(config.member_dir)

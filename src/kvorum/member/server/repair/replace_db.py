@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import IO, Final
 
@@ -18,17 +18,18 @@ from kvorum.common.directories import fsync_directory, sync_file
 from kvorum.common.log import get_logger
 from kvorum.common.net.urls import parse_url
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.backend import FILE_NAME, INDEX_NAME, Backend, Bucket, CorruptError
+from kvorum.member.backend import FILE_NAME, INDEX_NAME, Backend, Bucket, CorruptError, pages
 from kvorum.member.backend.check import CorruptRecords, check_file
 from kvorum.member.backend.database import LOCK_SUFFIX
 from kvorum.member.backend.image import FORMAT
+from kvorum.member.backend.sums import SIZE, is_sound
 from kvorum.member.mvcc.integrity import damaged_revisions
 from kvorum.member.peer.handshake import CLUSTER_ID, IMAGES
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.peer.http_connection import HttpConnection, request_head
 from kvorum.member.raft.codec import decode_snapshot
 from kvorum.member.raft.types import NONE, HardState, Snapshot, SnapshotMetadata
-from kvorum.member.server.errors import BadDataDirectory
+from kvorum.member.server.errors import BadDataDirectory, LostLog
 from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.server.repair.peer_requests import NOT_KVORUM, PeerClient
 from kvorum.member.server.repair.records import MAX_BATCH, request_records
@@ -36,6 +37,7 @@ from kvorum.member.server.repair.serve_db import LENGTH_BYTES, PATH
 from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX
 from kvorum.member.server.snapshots.goimport import made_usable
 from kvorum.member.snap.convert import remove_partial
+from kvorum.member.snap.errors import SnapError
 from kvorum.member.snap.newest import open_newest
 from kvorum.member.snap.snapshotter import TEMPORARY_PREFIX, SnapshotFiles
 from kvorum.member.wal.errors import WALError
@@ -65,6 +67,7 @@ class DatabaseReplacer:
     def __init__(self, config: ServerConfig, manifest: Manifest) -> None:
         self._manifest = manifest
         self._database = Path(config.snap_dir) / FILE_NAME
+        self._quarantined = self._database.with_name(FILE_NAME + QUARANTINE_SUFFIX)
         self._snapshots = SnapshotFiles(Path(config.snap_dir))
         self._wal, self._log, self._start = open_newest(
             Path(config.wal_path), self._snapshots, no_fsync=config.unsafe_no_fsync
@@ -74,6 +77,13 @@ class DatabaseReplacer:
 
     def close(self) -> None:
         self._wal.close()
+
+    def check_log(self) -> None:
+        """Raise LostLog if the damaged database shows that the log has lost its end. A new database
+        would hide that."""
+        last, applied = self._start.index + len(self._log.entries), _applied_index(self._database)
+        if applied > last:
+            raise LostLog(f"it ends at entry {last}, but entry {applied} was applied")
 
     async def fetch(self, http: HttpClient, url: str) -> None:
         """Replace the database with that of the member at ``url``. Raises NoDatabase, and OSError
@@ -110,7 +120,7 @@ class DatabaseReplacer:
     def _install(self, snapshot: Snapshot, database: Path) -> None:
         """Record the snapshot like one from the leader, then move its database into place. If this
         is interrupted, the manifest still has the fault, so the next start repeats it."""
-        self._manifest.update(log_is_complete=False, baseline=None, is_copy=True)
+        self._manifest.record_copy()
         self._snapshots.save(snapshot)
         wal, (term, vote, commit) = self._wal, self._log.hard_state
         _, index, newest = snapshot.metadata
@@ -137,8 +147,14 @@ class DatabaseReplacer:
         except WALError as error:
             lg.warn("cannot rebuild the database from the log", error=str(error))
             return False
-        self._manifest.update(can_undo_rebuild=False)
-        self._manifest.update(can_undo_rebuild=self._quarantine())
+        # An undo must not mistake the file from an earlier repair for this one's.
+        if has_database := self._has_database():
+            self._quarantined.unlink(missing_ok=True)
+            fsync_directory(self._database.parent)
+        self._manifest.update(
+            is_rebuilding=True, can_undo_rebuild=has_database, last_fault=facts.fault
+        )
+        self._quarantine()
         self._database.touch(mode=0o600)
         fsync_directory(self._database.parent)
         lg.warn("rebuilding the damaged database from the log")
@@ -163,17 +179,36 @@ class DatabaseReplacer:
                 lg.warn("replaced damaged records", count=len(copies.records), copied_from=url)
         return before > 0 and not self._damaged
 
-    def _quarantine(self) -> bool:
-        """Set the database aside, and delete the files that were built from it. Return whether
-        there was one."""
+    def _has_database(self) -> bool:
+        return self._database.exists() and self._database.stat().st_size > 0
+
+    def _quarantine(self) -> None:
+        """Set the database aside, and delete the files that were built from it."""
         database = self._database
         for name in (INDEX_NAME, f"received-{INDEX_NAME}"):
             remove_partial(database.with_name(name))
-        exists = database.exists() and database.stat().st_size > 0
-        if exists:
-            database.replace(database.with_name(FILE_NAME + QUARANTINE_SUFFIX))
+        if self._has_database():
+            database.replace(self._quarantined)
         database.with_name(FILE_NAME + LOCK_SUFFIX).unlink(missing_ok=True)
-        return exists
+
+
+def is_older_than_snapshot(database: Path) -> bool:
+    """Whether a database lacks entries that a ``.snap`` file next to it covers."""
+    try:
+        snapshot = SnapshotFiles(database.parent).load_newest()
+    except SnapError:
+        return False
+    return _applied_index(database) < snapshot.metadata.index
+
+
+def _applied_index(database: Path) -> int:
+    """Return the consistent index of a damaged database, or 0 if it cannot be read."""
+    key = b"consistent_index"
+    with suppress(CorruptError, OSError):
+        stored = pages.SUPPORTED and pages.small_value(database, Bucket.META.encode(), key)
+        if stored and is_sound(key, stored):
+            return int.from_bytes(stored[:-SIZE], "big")
+    return 0
 
 
 def _repairable_revisions(database: Path) -> list[bytes]:

@@ -124,6 +124,9 @@ class Scrubber:
         verdict = await self._confirmed_verdict()
         self.on_verdict(verdict)
         is_unknown = verdict.outcome is Outcome.UNKNOWN
+        if not is_unknown:
+            ids = sorted(verdict.differing) if verdict.outcome is Outcome.DISPUTED else None
+            await asyncio.to_thread(lambda: self.manifest.update(disputed_with=ids))
         self._retry_seconds = 2 * self._retry_seconds if is_unknown else RETRY_SECONDS
         if verdict.outcome is not Outcome.AGREED or verdict.differing:
             return False

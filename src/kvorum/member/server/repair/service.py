@@ -108,6 +108,15 @@ class RepairService:
         self._blocked_since: float | None = None
         self._is_stopped = self._is_checking_founder = False
         self._connect()
+        self._resume_dispute()
+
+    def _resume_dispute(self) -> None:
+        """A restart must not end a dispute that only a scrub can find again."""
+        ids = self.manifest.facts.disputed_with
+        if ids and self.config.self_check_interval:
+            self._hashed = Verdict(Outcome.DISPUTED, frozenset(map(MemberID, ids)))
+            self._update_refusal()
+            self.scrubber.request()
 
     def _connect(self) -> None:
         self.raft.intake.heard = self.log_loss.record
@@ -119,6 +128,7 @@ class RepairService:
         self.comparison.on_accused = self.scrubber.request
         # The receiver may have rejected the database because it is damaged.
         self.host.on_snapshot_failed = self.scrubber.request
+        self.host.is_in_doubt = self._is_in_doubt
         self.host.on_unknown_member = self._unknown_member_connected
         baseline = self.manifest.facts.baseline
         if baseline is not None and self.checkpoints.latest.applied < baseline[0]:
@@ -145,12 +155,15 @@ class RepairService:
         """Wrap a handler, so that data that may be wrong does not spread to other members."""
 
         def checked(request: HttpRequest) -> HttpResult:
-            is_unverified = self.checkpoints.on_checkpoint is not None
-            if self._is_stopped or is_unverified or self._disputed_since is not None:
+            if self._is_in_doubt():
                 return text_response(503, "this member's own data is in doubt")
             return handler(request)
 
         return checked
+
+    def _is_in_doubt(self) -> bool:
+        is_unverified = self.checkpoints.on_checkpoint is not None
+        return self._is_stopped or is_unverified or self._disputed_since is not None
 
     # Starting and stopping
 
@@ -160,7 +173,9 @@ class RepairService:
         if self.was_forced:
             return
         own = self.cluster.members.get(self.cluster.local)
-        await self.log_loss.check_owner(own.peer_urls if own is not None else ())
+        # Unrelated single members with the default settings have the same ID and peer URL.
+        if own is not None and self.cluster.others():
+            await self.log_loss.check_owner(own.peer_urls)
         await self.log_loss.check(self._witness_urls())
 
     def _witness_urls(self) -> list[str]:
@@ -206,6 +221,9 @@ class RepairService:
 
     async def _run(self, published: asyncio.Event, on_ready: Callable[[], None]) -> None:
         await self._catch_up(published)
+        if self.manifest.facts.is_rebuilding:
+            await self.store.backend.commit()
+            await asyncio.to_thread(lambda: self.manifest.update(is_rebuilding=False))
         self._spawn(self._replacer.finish_replacements())
         if not self.config.self_check_interval:
             on_ready()
@@ -235,15 +253,15 @@ class RepairService:
     # A founder that has lost its directory
 
     def _unknown_member_connected(self, urls: Sequence[str]) -> None:
-        if self._was_always_alone() and not self._is_checking_founder:
+        if self._is_alone_with_whole_log() and not self._is_checking_founder:
             self._is_checking_founder = True
             self._spawn(self._check_founder(urls[0]))
 
-    def _was_always_alone(self) -> bool:
-        """After a restore or --force-new-cluster, the former members may still be running."""
-        cluster, facts = self.cluster, self.manifest.facts
-        is_original = facts.log_is_complete and not cluster.removed
-        return is_original and list(cluster.members) == [cluster.local]
+    def _is_alone_with_whole_log(self) -> bool:
+        """After a restore, the former members may still be running, and are not listed as
+        removed."""
+        is_alone = list(self.cluster.members) == [self.cluster.local]
+        return is_alone and self.manifest.facts.log_is_complete
 
     async def _check_founder(self, url: str) -> None:
         """The flags of a cluster's first member name nobody else. So without its directory, it
@@ -253,7 +271,7 @@ class RepairService:
             view = await rejoin.view_cluster(self.config, self.peers.http, url)
             await until_fresh(self.reads)
             members = view.members if view and view.cluster_id == self.cluster.id else []
-            if len(members) > 1 and self._was_always_alone():
+            if len(members) > 1 and self._is_alone_with_whole_log():
                 raise BadDataDirectory(advice.rejoin_as_founder(self.config, url))
         await asyncio.sleep(WITNESS_INTERVAL_SECONDS)
         self._is_checking_founder = False

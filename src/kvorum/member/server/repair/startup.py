@@ -33,7 +33,12 @@ from kvorum.member.server.repair import advice, rejoin
 from kvorum.member.server.repair.force_flag import forces_new_cluster
 from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.server.repair.rejoin import CannotReplace, ClusterView
-from kvorum.member.server.repair.replace_db import DAMAGED_TOO, DatabaseReplacer, NoDatabase
+from kvorum.member.server.repair.replace_db import (
+    DAMAGED_TOO,
+    DatabaseReplacer,
+    NoDatabase,
+    is_older_than_snapshot,
+)
 from kvorum.member.server.repair.startup_check import REJOIN_REQUEST
 
 WAIT_SECONDS: Final = 20.0
@@ -111,6 +116,7 @@ class _Repair:
 
     async def _replace_database(self, replacer: DatabaseReplacer) -> bool:
         manifest, self._former = self.manifest, replacer.metadata.NodeID
+        replacer.check_log()
         found = Fault.SUSPECT if isinstance(self.damage, SuspectDatabase) else Fault.DAMAGED
         if manifest.facts.fault in (Fault.NONE, Fault.DAMAGED):
             manifest.update(fault=found)
@@ -226,7 +232,8 @@ class _Repair:
                     why += f"{start_others} If they are permanently lost, remove them first. "
                 return why + advice.replace_member(self.config, view)
         for view in self._views:
-            if running := self._running([one for one in view.members if not one.is_learner]):
+            # Even a learner has more than a backup.
+            if running := self._running(sorted(view.members, key=lambda one: one.is_learner)):
                 force = advice.force_new_cluster(self.config, view, running[0])
                 return f"{why}{start_others} {force}"
         loss = advice.accept_loss(self.config, remains, has_peers=bool(obstacles))
@@ -249,8 +256,9 @@ class _Repair:
         return [member for member in members if not urls.isdisjoint(member.peer_urls)]
 
     def _assess_database(self) -> advice.Remains:
+        database = Path(self.config.snap_dir) / FILE_NAME
         try:
-            check_file(Path(self.config.snap_dir) / FILE_NAME, records=True)
+            check_file(database, records=True)
         except CorruptError as error:
             is_partial = isinstance(error, CorruptRecords)
             return advice.Remains.MOST_RECORDS if is_partial else advice.Remains.NOTHING
@@ -258,5 +266,12 @@ class _Repair:
             return advice.Remains.NOTHING
         if isinstance(self.damage, SuspectDatabase):
             return advice.Remains.SUSPECT_RECORDS
-        is_usable = not isinstance(self.damage, DamagedDatabase)
-        return advice.Remains.DATABASE if is_usable else advice.Remains.NOTHING
+        if isinstance(self.damage, DamagedDatabase):
+            return advice.Remains.NOTHING
+        fault = self.manifest.facts.fault
+        if fault in (Fault.SUSPECT, Fault.DIVERGED):
+            return advice.Remains.UNTRUSTED_DATABASE
+        # If the log was rolled back, the database was, too, or the start would have noticed.
+        if fault == Fault.LOG_LOST or is_older_than_snapshot(database):
+            return advice.Remains.OLD_DATABASE
+        return advice.Remains.DATABASE

@@ -16,6 +16,7 @@ import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Final
 
@@ -53,6 +54,8 @@ from kvorum.member.wal.names import exists
 
 QUARANTINE_SUFFIX: Final = ".damaged"
 """The suffix of files and directories that were replaced."""
+UNFINISHED_RESTORE: Final = "restoring"
+"""The directory that ``snapshot restore`` writes, and renames to ``member`` when it is complete."""
 REJOIN_REQUEST: Final = "joining-again"
 """A file in the data directory with the peer URLs of other members. While it exists, the member
 does not start on its old files, but joins its cluster again. An operator can create it, too."""
@@ -69,14 +72,12 @@ def check_files(database: Path, manifest: Manifest) -> None:
         _marker(database).touch()
         return
     # A file that another process is writing to would look damaged.
-    lock, fault = lock_file(database), manifest.facts.fault
+    fault = manifest.facts.fault
     try:
-        _check_database(database, is_suspect=fault in (Fault.DAMAGED, Fault.SUSPECT))
+        with _locked(database):
+            _check_database(database, is_suspect=fault in (Fault.DAMAGED, Fault.SUSPECT))
     except CorruptError as error:
         raise DamagedDatabase(f"the database {database} is damaged: {error}") from error
-    finally:
-        fcntl.flock(lock, fcntl.LOCK_UN)  # a process that has just forked shares the lock
-        os.close(lock)
     if fault == Fault.SUSPECT:
         raise _suspect(database, "the member has found damage in it, or in its index")
     if fault == Fault.DAMAGED:
@@ -89,22 +90,37 @@ def _suspect(database: Path, why: object) -> SuspectDatabase:
     return SuspectDatabase(f"the database {database} may have wrong records: {why}")
 
 
-def undo_failed_rebuild(database: Path, manifest: Manifest) -> None:
-    """If a rebuild has failed, put the damaged database back, which has more data. This can be
-    repeated after an interruption. Raises OSError."""
-    if manifest.facts.fault != Fault.REBUILD_FAILED:
+def undo_unfinished_rebuild(database: Path, manifest: Manifest) -> None:
+    """If a rebuild has failed or was interrupted, put the damaged database back, which has more
+    data. This can be repeated after an interruption. Raises LockedError, OSError."""
+    facts = manifest.facts
+    has_failed = facts.fault == Fault.REBUILD_FAILED
+    # A file that is still empty is what the start is about to fill.
+    if not (has_failed or (facts.is_rebuilding and database.exists() and database.stat().st_size)):
         return
     damaged = database.with_name(database.name + QUARANTINE_SUFFIX)
-    database.with_name(INDEX_NAME).unlink(missing_ok=True)
-    if not manifest.facts.can_undo_rebuild:
-        database.unlink(missing_ok=True)
-    elif damaged.exists():
-        damaged.replace(database)
-    fsync_directory(database.parent)
-    # The start finds the original damage again, and now knows that the log is no source.
-    fault = manifest.facts.last_fault
-    manifest.update(fault=fault, log_is_complete=False, baseline=None, last_repair=0.0)
-    lg.warn("could not rebuild the database from the log", path=str(database))
+    with _locked(database):
+        database.with_name(INDEX_NAME).unlink(missing_ok=True)
+        if not facts.can_undo_rebuild:
+            database.unlink()
+        elif damaged.exists():
+            damaged.replace(database)
+        fsync_directory(database.parent)
+    # The start finds the original damage again. After a failure, the log is no source.
+    changes = {"log_is_complete": False, "baseline": None} if has_failed else {}
+    fault = facts.last_fault if has_failed else facts.fault or facts.last_fault
+    manifest.update(fault=fault, is_rebuilding=False, last_repair=0.0, **changes)
+    lg.warn("undid a rebuild from the log that has not finished", path=str(database))
+
+
+@contextmanager
+def _locked(database: Path) -> Iterator[None]:
+    lock = lock_file(database)
+    try:
+        yield
+    finally:
+        fcntl.flock(lock, fcntl.LOCK_UN)  # a process that has just forked shares the lock
+        os.close(lock)
 
 
 def _check_database(database: Path, *, is_suspect: bool) -> None:
@@ -162,6 +178,23 @@ def check_small_store(store: Store) -> None:
         lg.warn("the index does not match the database", error=str(error))
         store.backend.derived.remove()
         store.restore()
+
+
+def check_restore_is_finished(config: ServerConfig) -> None:
+    """Raise BadDataDirectory if the member's files were moved away for a restore that has failed,
+    or is still running. A new, empty member would make the data look lost."""
+    data_dir = Path(config.data_dir)
+    try:
+        names = os.listdir(data_dir)
+    except OSError:
+        return  # the start creates the directory, or reports why it cannot
+    for name in names if "member" not in names else ():
+        if name == UNFINISHED_RESTORE or fnmatch(name, f"member{QUARANTINE_SUFFIX}-[0-9]*"):
+            raise BadDataDirectory(
+                f"{data_dir / name} shows that a restore has not finished. Repeat `kvorumutl"
+                " snapshot restore`. To start without data instead, move that directory out of"
+                f" {data_dir}"
+            )
 
 
 def check_log_is_usable(config: ServerConfig, manifest: Manifest) -> None:
