@@ -220,9 +220,9 @@ def test_a_restart_does_not_end_a_dispute(members: MemberFactory, kvorum: Path) 
 def test_a_majority_that_has_lost_writes_is_noticed(three: list[Member], later_writes: int) -> None:
     """A rollback cannot be detected while the only member with the writes is down."""
     rolled_back, witness, behind = leader_first(three)
+    behind.stop()  # first, so that it misses any election that the copy causes
     with frozen(rolled_back):
         copy_folder(rolled_back.data_dir, rolled_back.folder / "older")
-    behind.stop()
     for _ in range(30):
         call(rolled_back, PUT, key=b"lost")
     agree([witness])

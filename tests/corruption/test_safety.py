@@ -734,6 +734,22 @@ def test_a_member_that_was_rolled_back_to_the_only_voter_does_not_elect_itself(
     agree([first.start(), second, third], MANY + 1)
 
 
+def test_a_member_hears_from_a_leader_that_it_does_not_know_yet(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    three = [members(kvorum, name=f"m{number}") for number in range(3)]
+    leader, follower, away = leader_first(filled_cluster(three, "--strict-reconfig-check=false"))
+    away.stop()
+    new = members(kvorum, name="new")
+    call(leader, MEMBER_ADD, peerURLs=[new.peer_url])
+    new.initial = ",".join(f"{one.name}={one.peer_url}" for one in (*three, new))
+    new.flags.append("--initial-cluster-state=existing")
+    id = call(new.start(), STATUS).header.member_id
+    call(leader_first([leader, follower, new])[0], rpc_of("Maintenance", "MoveLeader"), targetID=id)
+    away.spawn()
+    away.wait_ready(timeout=15)
+
+
 def test_a_member_whose_url_was_updated_is_not_added_twice(three: list[Member]) -> None:
     victim = three[2]
     id = call(victim, STATUS).header.member_id
