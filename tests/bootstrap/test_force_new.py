@@ -209,14 +209,14 @@ def test_a_flag_that_was_left_in_removes_nobody(tmp_path: Path) -> None:
 def test_a_leftover_flag_does_not_accept_a_lost_log(tmp_path: Path) -> None:
     config, forced = of_three(tmp_path), config_of(tmp_path, force_new_cluster=True)
     with booting(forced) as booted:
-        assert booted.was_forced
+        assert booted.is_alone
     with booting(forced) as booted:
-        assert not booted.was_forced
+        assert booted.is_alone  # although the removals have not been applied
         booted.manifest.update(fault=Fault.LOG_LOST)
     refusal(forced, LostLog)
     refusal(config, LostLog)
     refusal(forced, LostLog)  # a start that has failed may have been that of a second process
     (Path(config.member_dir) / "forced-new-cluster").unlink()
     with booting(forced) as booted:
-        assert booted.was_forced
+        assert booted.manifest.facts.was_forced
         assert booted.manifest.facts.fault == Fault.NONE

@@ -23,11 +23,13 @@ from corruption.clusters import (
     value,
 )
 from crash.damage import copy_folder
+from support.binaries import Binaries
 from support.member import Member, MemberFactory, start_all
 from support.rpc import (
     ALARM,
     COMPACT,
     LEASE_GRANT,
+    MEMBER_LIST,
     PUT,
     RANGE,
     STATUS,
@@ -214,6 +216,26 @@ def test_a_restart_does_not_end_a_dispute(members: MemberFactory, kvorum: Path) 
     for member in (right, wrong):
         with pytest.raises(RpcFailed, match="corrupt cluster"):
             call(member, RANGE, key=key(7))
+
+
+def test_members_that_were_taken_over_from_etcd_3_5_agree(
+    members: MemberFactory, kvorum: Path, reference: Binaries
+) -> None:
+    """Each of them inherits a member list that lacks other client URLs."""
+    three = filled_cluster([members(reference.etcd, name=f"m{number}") for number in range(3)])
+    for member in three:
+        member.stop()
+        member.binary = kvorum
+        member.start()
+
+    def lists_are_complete() -> bool:
+        lists = [call(member, MEMBER_LIST).members for member in three]
+        return all(one.clientURLs for listed in lists for one in listed)
+
+    wait_for(lists_are_complete, "the client URLs of all members")
+    three[1].stop()
+    three[1].start()  # which compares it with the others
+    assert not any(OUTVOTED in member.log_text() for member in three)
 
 
 @pytest.mark.parametrize("later_writes", [1, 60])

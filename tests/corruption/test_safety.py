@@ -488,6 +488,16 @@ def test_an_interrupted_rebuild_puts_the_original_back(tmp_path: Path, steps: in
         assert (database.read_text(), manifest.facts.fault) == ("original", Fault.SUSPECT)
 
 
+def test_a_rebuild_finishes_without_the_other_members(three: list[Member]) -> None:
+    for member in three:
+        member.stop()
+    victim = three[0]
+    victim.database().unlink()
+    victim.spawn()
+    wait_for(lambda: "rebuilding the damaged database" in victim.log_text(), "the rebuild")
+    wait_for(lambda: not Manifest(victim.data_dir / "member").facts.is_rebuilding, "its end")
+
+
 def test_a_former_member_does_not_spoil_a_restore(three: list[Member], tmp_path: Path) -> None:
     former, *others = leader_first(three)
     backup = str(tmp_path / "backup.db")
@@ -561,6 +571,7 @@ def test_a_replaced_member_does_not_return_to_its_first_id(three: list[Member]) 
     victim = three[2]
     victim.stop()
     damage_log(victim)
+    (victim.data_dir / "member.damaged-1700000000").mkdir()  # from an earlier restore
     victim.start().stop()
     shutil.rmtree(victim.data_dir)
     victim.spawn()

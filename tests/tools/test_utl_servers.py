@@ -10,6 +10,7 @@ from support.binaries import Binaries
 from support.embedded import op
 from support.member import QUICK, Member, MemberFactory
 from support.rpc import COMPACT, DELETE_RANGE, HASH_KV, LEASE_GRANT, PUT, RANGE, TXN, Client
+from support.wait import wait_for
 from tools.utl_kit import Kvorumutl
 
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -81,6 +82,21 @@ def test_the_way_back_to_etcd(
     before = state(member)
     member.stop()
     member.binary = kvorum
+    check(member.start(), before)
+
+
+def test_the_way_from_an_old_etcd_to_a_new_one(
+    members: MemberFactory, kvorum: Path, reference: Binaries, new_etcd: Path, utl: Kvorumutl
+) -> None:
+    """The log of etcd 3.5 has entries that etcd 3.7 cannot read."""
+    member = members(reference.etcd, flags=QUICK).start()
+    member.stop()
+    member.binary = kvorum
+    member.start()
+    wait_for(lambda: "saved snapshot" in member.log_text(), "a snapshot")
+    member.stop()
+    before = go_back(member, utl)
+    member.binary = new_etcd
     check(member.start(), before)
 
 

@@ -17,7 +17,7 @@ from kvorum.member.backend import FILE_NAME, Backend, CorruptError
 from kvorum.member.backend.check import check_file
 from kvorum.member.backend.image import is_image
 from kvorum.member.bootstrap.begin import begin_log
-from kvorum.member.bootstrap.force_new import force_new_cluster, without_leftovers
+from kvorum.member.bootstrap.force_new import ends_alone, force_new_cluster, without_leftovers
 from kvorum.member.membership import ClusterMember, FutureVersion, RaftCluster
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import (
@@ -119,6 +119,7 @@ async def restart(
             converted=(places.snap / GO_FILE_NAME).exists(),
             # --force-new-cluster accepts what the log has lost.
             fault=Fault.NONE,
+            was_forced=is_forced or manifest.facts.was_forced,
         )
         # This comes last, so that a start that fails can be repeated with the flag.
         record_force_flag(config)
@@ -143,7 +144,7 @@ async def restart(
         snapshot_index=found.start.index,
         remotes=remotes,
         was_converted=found.was_converted,
-        was_forced=is_forced,
+        is_alone=is_forced or ends_alone(storage, applied, cluster),
     )
 
 

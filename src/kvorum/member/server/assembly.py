@@ -424,6 +424,7 @@ def make_cluster_work(
         raft,
         applier=consensus.applier,
         expiry=upkeep.expiry,
+        publisher=upkeep.publisher,
         backend=state.backend,
         leadership=leadership,
         hand_over=HandOver(raft, cluster, loop, tick=config.tick, patience=patience, spawn=spawn),
@@ -595,7 +596,7 @@ def make_repair(
     )
     repair = RepairService(
         config=given.config,
-        was_forced=given.booted.was_forced,
+        is_alone=given.booted.is_alone,
         manifest=given.booted.manifest,
         store=state.store,
         cluster=state.cluster,

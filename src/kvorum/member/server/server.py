@@ -310,6 +310,8 @@ class Server:
             self.upkeep.publisher.attempt()
 
     def _purge(self) -> None:
+        if self.repair.manifest.facts.is_rebuilding:
+            return  # after an interruption, the whole log is needed again
         """Delete old ``.snap`` and ``.wal`` files, keeping as many as ``--max-snapshots`` and
         ``--max-wals`` allow."""
         self.upkeep.snapshots.purge(self.config.max_snapshots, self.config.max_wals)

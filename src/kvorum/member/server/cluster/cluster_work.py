@@ -32,6 +32,7 @@ from kvorum.member.server.consensus.raftnode import RaftNode
 from kvorum.member.server.snapshots.snapshotter import SnapshotTaker
 from kvorum.member.server.tasks import Work
 from kvorum.member.server.upkeep.expiry import LeaseExpiry
+from kvorum.member.server.upkeep.publisher import Publisher
 from kvorum.version import ETCD_VERSION
 
 lg = get_logger()
@@ -53,6 +54,7 @@ class ClusterWork:
     members: MemberChanges
     leases: Leases
     cluster_version: ClusterVersion
+    publisher: Publisher
     downgrades: Downgrades
     spawn: Callable[[Work], asyncio.Future[None]]
     """Runs a coroutine until it finishes or the server stops."""
@@ -118,13 +120,11 @@ class ClusterWork:
                 new_cluster_version=str(after),
             )
             self.snapshots.force()
-        elif (
-            before is not None
-            and after is not None
-            and Version(3, 4) <= before < Version(3, 6) <= after
-        ):
+        elif before and after and Version(3, 4) <= before < Version(3, 6) <= after:
             # etcd 3.7 cannot read the entries for the v2 store, so it could not take over again.
             self.snapshots.force()
+            # Some releases of etcd 3.5 do not keep the members' attributes in their database.
+            self.publisher.publish_again()
         self.migrate_storage()
 
     # The storage

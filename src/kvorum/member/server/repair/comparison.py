@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from kvorum.common.h2.server.http import HttpRequest, HttpResponse, text_response
 from kvorum.common.types import Index, MemberID
-from kvorum.member.membership import ClusterMember, RaftCluster
+from kvorum.member.membership import ClusterMember, RaftCluster, Version, parse_version
 from kvorum.member.raft.core import Raft
 from kvorum.member.server.repair.checkpoints import MAX_SENT, Checkpoint, Checkpoints
 from kvorum.member.server.repair.majority import Outcome, Verdict, judge
@@ -162,7 +162,10 @@ class Comparison:
 
             return judge(local, members, voters, equal, copies=self.copies)
 
-        verdict = judge_by(lambda pair: pair.same_state and pair.same_details)
+        # Until etcd 3.5 has left the cluster, each member has inherited other details from it.
+        version = parse_version(self._cluster.version)
+        ignores_details = version is not None and version < Version(3, 6)
+        verdict = judge_by(lambda pair: pair.same_state and (pair.same_details or ignores_details))
         if verdict.outcome is Outcome.DISPUTED:
             verdict = judge_by(lambda pair: pair.same_state)
         if verdict.is_unanimous and all(pair.same_state for pair in self._pairs.values()):

@@ -18,8 +18,8 @@ lg = get_logger()
 
 
 def forces_new_cluster(config: ServerConfig) -> bool:
-    """Return whether ``--force-new-cluster`` takes effect at this start. Once the files are open,
-    use `Booted.was_forced` instead."""
+    """Return whether ``--force-new-cluster`` takes effect at this start. The result is false once
+    the start has succeeded."""
     has_log = exists(Path(config.wal_path))
     return config.force_new_cluster and has_log and not _marker(config).exists()
 

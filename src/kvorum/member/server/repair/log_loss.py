@@ -69,7 +69,6 @@ class LogLossDetector:
     cluster: RaftCluster
     peers: PeerClient
     _received: dict[MemberID, _Received] = field(default_factory=dict)
-    _restricted_by: int = 0
 
     def record(self, message: Message) -> None:
         """Remember what another member had on its disk when it sent a message."""
@@ -121,9 +120,6 @@ class LogLossDetector:
     async def check(self, urls: Iterable[str]) -> None:
         """Ask the members at these URLs, and ignore those that do not respond. Raises LostLog,
         BadDataDirectory."""
-        # The log may end with the entries by which --force-new-cluster has left that member.
-        if self._restricted_by in self.cluster.removed:
-            self.lift_restriction()
         for witness in await asyncio.gather(*[self._ask(url) for url in urls]):
             if witness is not None and witness.member != self.raft.id:
                 self._check_received(witness)
@@ -195,7 +191,7 @@ class LogLossDetector:
         if may_have_led and witness.member in self.cluster.voters():
             required = max(required, EntryID(Term(witness.last_term), Index(witness.last_index)))
         if required > max(raft.min_last_entry, raft.log.last_id()):
-            raft.min_last_entry, self._restricted_by = required, witness.member
+            raft.min_last_entry = required
             lg.info(
                 "voting only for members that have this entry",
                 term=required.term,
@@ -218,4 +214,4 @@ class LogLossDetector:
     def lift_restriction(self) -> None:
         """Vote by Raft's usual rules again. Call this once the member has caught up with a
         leader."""
-        self.raft.min_last_entry, self._restricted_by = EntryID(Term(0), Index(0)), 0
+        self.raft.min_last_entry = EntryID(Term(0), Index(0))

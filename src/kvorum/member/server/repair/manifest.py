@@ -9,6 +9,7 @@ would need it.
 from __future__ import annotations
 
 import json
+import os
 from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
@@ -61,6 +62,8 @@ class Facts(NamedTuple):
     time. Nobody recorded how etcd's database came to be, so a rebuild must reproduce these."""
     is_copy: bool = False
     """Set when the data was copied from one member, until all voters have confirmed it."""
+    was_forced: bool = False
+    """Whether the member has ever left other members behind with ``--force-new-cluster``."""
     is_rebuilding: bool = False
     """Set until a rebuild from the log has finished. The database is incomplete until then."""
     disputed_with: list[int] | None = None
@@ -93,6 +96,8 @@ class Manifest:
                 return
             line = json.dumps(facts._asdict()).encode()
             temporary = self.path.with_name(f"{FILE_NAME}.tmp")
+            if not os.access(temporary, os.W_OK):  # root may have run a tool
+                temporary.unlink(missing_ok=True)
             with temporary.open("r+b" if temporary.exists() else "wb") as file:
                 file.write(b"%b\n%08x\n" % (line, crc32(line)))
                 file.truncate()
@@ -104,7 +109,13 @@ class Manifest:
 
     def record_copy(self) -> None:
         """Record that another member's database is about to replace this one's. Raises OSError."""
-        self.update(log_is_complete=False, baseline=None, is_rebuilding=False, is_copy=True)
+        self.update(
+            log_is_complete=False,
+            baseline=None,
+            is_rebuilding=False,
+            is_copy=True,
+            disputed_with=None,
+        )
 
     def record_failure(self, error: BaseException) -> BaseException:
         """If ``error`` shows damage, make the next start repair it. Return the error with which the

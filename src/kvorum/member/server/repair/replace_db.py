@@ -151,9 +151,8 @@ class DatabaseReplacer:
         if has_database := self._has_database():
             self._quarantined.unlink(missing_ok=True)
             fsync_directory(self._database.parent)
-        self._manifest.update(
-            is_rebuilding=True, can_undo_rebuild=has_database, last_fault=facts.fault
-        )
+        can_undo = has_database or (facts.is_rebuilding and facts.can_undo_rebuild)
+        self._manifest.update(is_rebuilding=True, can_undo_rebuild=can_undo, last_fault=facts.fault)
         self._quarantine()
         self._database.touch(mode=0o600)
         fsync_directory(self._database.parent)

@@ -58,12 +58,12 @@ class RepairService:
 
     ``refusal`` is the error with which the member must reject requests for keys, or None. The
     functions in ``listeners`` are called when it changes. ``agreed`` is when a majority of the
-    voters last had this member's data, in seconds since 1970. ``failed`` stops the member. If
-    the start ``was_forced`` to create a new cluster, its former peers are not asked about the log.
+    voters last had this member's data, in seconds since 1970. ``failed`` stops the member.
+    ``is_alone`` is `Booted.is_alone`. Then no other member is asked about the log.
     """
 
     config: ServerConfig
-    was_forced: bool
+    is_alone: bool
     manifest: Manifest
     store: Store
     cluster: RaftCluster
@@ -106,7 +106,7 @@ class RepairService:
         self._compared = self._hashed = _UNKNOWN  # the verdicts of `comparison` and `scrubber`
         self._disputed_since: float | None = None
         self._blocked_since: float | None = None
-        self._is_stopped = self._is_checking_founder = False
+        self._is_stopped = self._is_checking_founder = self._is_dispute_resumed = False
         self._connect()
         self._resume_dispute()
 
@@ -115,6 +115,7 @@ class RepairService:
         ids = self.manifest.facts.disputed_with
         if ids and self.config.self_check_interval:
             self._hashed = Verdict(Outcome.DISPUTED, frozenset(map(MemberID, ids)))
+            self._is_dispute_resumed = True
             self._update_refusal()
             self.scrubber.request()
 
@@ -170,7 +171,7 @@ class RepairService:
     async def check_log(self) -> None:
         """Ask the other members whether this one has forgotten anything, or is already running.
         Call this before it takes part. Raises LostLog, BadDataDirectory."""
-        if self.was_forced:
+        if self.is_alone:
             return
         own = self.cluster.members.get(self.cluster.local)
         # Unrelated single members with the default settings have the same ID and peer URL.
@@ -191,6 +192,8 @@ class RepairService:
         """Start the background work. Once the member has caught up (``published``), and has been
         compared with the others, call ``on_ready``."""
         self._spawn(self.records.run())
+        if self.manifest.facts.is_rebuilding:
+            self._spawn(self._finish_rebuild(self.raft.core.log.committed))
         self._spawn(self._watch_log(published))
         self._spawn(self._run(published, on_ready))
         self.tasks.every(self.config.tick, self._update_refusal)
@@ -212,7 +215,7 @@ class RepairService:
         explain_at = self._loop.time() + EXPLAIN_INTERVAL_SECONDS
         while not published.is_set():
             await asyncio.sleep(WITNESS_INTERVAL_SECONDS)
-            if not self.raft.leader and not self.was_forced:
+            if not self.raft.leader and not self.is_alone:
                 await self.log_loss.check(self._witness_urls())
                 if self._loop.time() >= explain_at:
                     explain_at = self._loop.time() + EXPLAIN_INTERVAL_SECONDS
@@ -221,9 +224,6 @@ class RepairService:
 
     async def _run(self, published: asyncio.Event, on_ready: Callable[[], None]) -> None:
         await self._catch_up(published)
-        if self.manifest.facts.is_rebuilding:
-            await self.store.backend.commit()
-            await asyncio.to_thread(lambda: self.manifest.update(is_rebuilding=False))
         self._spawn(self._replacer.finish_replacements())
         if not self.config.self_check_interval:
             on_ready()
@@ -253,15 +253,15 @@ class RepairService:
     # A founder that has lost its directory
 
     def _unknown_member_connected(self, urls: Sequence[str]) -> None:
-        if self._is_alone_with_whole_log() and not self._is_checking_founder:
+        if self._is_lone_founder() and not self._is_checking_founder:
             self._is_checking_founder = True
             self._spawn(self._check_founder(urls[0]))
 
-    def _is_alone_with_whole_log(self) -> bool:
-        """After a restore, the former members may still be running, and are not listed as
-        removed."""
-        is_alone = list(self.cluster.members) == [self.cluster.local]
-        return is_alone and self.manifest.facts.log_is_complete
+    def _is_lone_founder(self) -> bool:
+        """After a restore or --force-new-cluster, the former members may still be running."""
+        facts = self.manifest.facts
+        is_original = facts.log_is_complete and not facts.was_forced
+        return is_original and list(self.cluster.members) == [self.cluster.local]
 
     async def _check_founder(self, url: str) -> None:
         """The flags of a cluster's first member name nobody else. So without its directory, it
@@ -271,7 +271,7 @@ class RepairService:
             view = await rejoin.view_cluster(self.config, self.peers.http, url)
             await until_fresh(self.reads)
             members = view.members if view and view.cluster_id == self.cluster.id else []
-            if len(members) > 1 and self._is_alone_with_whole_log():
+            if len(members) > 1 and self._is_lone_founder():
                 raise BadDataDirectory(advice.rejoin_as_founder(self.config, url))
         await asyncio.sleep(WITNESS_INTERVAL_SECONDS)
         self._is_checking_founder = False
@@ -299,6 +299,13 @@ class RepairService:
         if not self.manifest.facts.log_is_complete:
             return False
         return list_segments(Path(self.config.wal_path))[0].sequence == 0
+
+    async def _finish_rebuild(self, commit: Index) -> None:
+        """Record when the database is complete again, which needs no other member."""
+        while self.checkpoints.latest.applied < commit or self.checkpoints.on_checkpoint:  # noqa: ASYNC110
+            await asyncio.sleep(self.config.tick)
+        await self.store.backend.commit()
+        await asyncio.to_thread(lambda: self.manifest.update(is_rebuilding=False))
 
     def record_baseline(self) -> None:
         """Record the state that was taken over from etcd. Call this before any entry is applied."""
@@ -371,7 +378,7 @@ class RepairService:
         before = self._hashed
         # Only a result ends a dispute.
         if verdict.outcome is not Outcome.UNKNOWN:
-            self._hashed = verdict
+            self._hashed, self._is_dispute_resumed = verdict, False
             self._act(before, verdict)
 
     def _act(self, before: Verdict, verdict: Verdict) -> None:
@@ -402,6 +409,8 @@ class RepairService:
         since = self._disputed_since
         if since is None or self._loop.time() - since < ALARM_AFTER_SECONDS:
             return
+        if self._is_dispute_resumed and self._compared.outcome is not Outcome.DISPUTED:
+            return  # it may have ended while this member was down
         # A learner that cannot be confirmed only stops itself.
         if not self.alarms.is_on(pb.CORRUPT) and not self.cluster.is_learner():
             self.raise_alarm(WHOLE_CLUSTER)

@@ -152,7 +152,10 @@ class _Repair:
     async def _replace_member(self) -> None:
         """Ask the other members to add a new member in this one's place."""
         # With this flag, the operator has asked to leave the cluster, not to join it again.
-        candidates = [] if forces_new_cluster(self.config) else list(self._urls)
+        if forces_new_cluster(self.config):
+            await self._view_cluster()  # the advice depends on who else has the data
+            return
+        candidates = list(self._urls)
         while candidates:
             await self._view_cluster()
             if self._successor() is not None:

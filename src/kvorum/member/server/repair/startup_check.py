@@ -188,12 +188,14 @@ def check_restore_is_finished(config: ServerConfig) -> None:
         names = os.listdir(data_dir)
     except OSError:
         return  # the start creates the directory, or reports why it cannot
-    for name in names if "member" not in names else ():
+    if "member" in names or REJOIN_REQUEST in names:
+        return
+    for name in names:
         if name == UNFINISHED_RESTORE or fnmatch(name, f"member{QUARANTINE_SUFFIX}-[0-9]*"):
             raise BadDataDirectory(
-                f"{data_dir / name} shows that a restore has not finished. Repeat `kvorumutl"
-                " snapshot restore`. To start without data instead, move that directory out of"
-                f" {data_dir}"
+                f"{data_dir} has {name}, but no member directory, so a restore has not finished."
+                " Repeat `kvorumutl snapshot restore`. If you have deleted the member directory on"
+                f" purpose, move {name} elsewhere"
             )
 
 

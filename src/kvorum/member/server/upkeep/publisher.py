@@ -27,16 +27,21 @@ class Publisher:
 
     def __post_init__(self) -> None:
         self.published = False
-        self._publishing = False
+        self._publishing = self._is_outdated = False
         self._rest = failpoint.Rest(self.attempt)
 
     def attempt(self) -> None:
         """Propose the entry, unless it has been applied or is being proposed. This must be called
         when a leader is elected, and periodically, because a proposal may be lost."""
-        if self.published or self._publishing:
+        if (self.published and not self._is_outdated) or self._publishing:
             return
         if not (failpoint.active and self._rest.holds("beforePublishing")):
             self._publish()
+
+    def publish_again(self) -> None:
+        """Propose the entry once more, because other members may have lost its result."""
+        self._is_outdated = True
+        self.attempt()
 
     def restored(self) -> None:
         """Check whether a leader's snapshot, which has replaced the state, contains this member's
@@ -58,8 +63,9 @@ class Publisher:
 
     def _publish_done(self, error: str) -> None:
         self._publishing = False
-        if self.published:
-            return  # `restored` has found them in a snapshot
+        if self.published:  # again, or `restored` has found them in a snapshot
+            self._is_outdated &= bool(error)
+            return
         if error:
             # The next call of `attempt` tries again.
             lg.warn("failed to publish local member to cluster through raft", error=error)
