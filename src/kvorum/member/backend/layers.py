@@ -23,6 +23,8 @@ import lmdb
 
 from kvorum.common.types import Item
 from kvorum.member.backend.bucket import Bucket, loaded_item, stored_key
+from kvorum.member.backend.database import DAMAGED
+from kvorum.member.backend.errors import CorruptError
 from kvorum.member.backend.sums import loaded
 from kvorum.member.backend.view import ViewSource, on_corrupt_row, stored_range, stored_rows
 
@@ -54,7 +56,11 @@ class Layers:
         if value is not MISSING or not key:  # LMDB refuses to search for an empty key
             return None if value is MISSING else value
         place = stored_key(key)
-        stored = txn.get(place, None, self.source.dbs[self.bucket])
+        try:
+            stored = txn.get(place, None, self.source.dbs[self.bucket])
+        except (*DAMAGED, lmdb.BadDbiError) as error:
+            why = f"the database {self.source.path} is damaged: {error}"
+            raise self.source.report(CorruptError(why)) from error
         if stored is None:
             return None
         corrupt = on_corrupt_row(self.source, self.bucket)
