@@ -209,9 +209,10 @@ def test_a_flag_that_was_left_in_removes_nobody(tmp_path: Path) -> None:
 def test_a_leftover_flag_does_not_accept_a_lost_log(tmp_path: Path) -> None:
     config, forced = of_three(tmp_path), config_of(tmp_path, force_new_cluster=True)
     with booting(forced) as booted:
-        assert booted.is_alone
+        removed = booted.removed_by_log
+        assert removed == booted.cluster.members.keys() - {ME}
     with booting(forced) as booted:
-        assert booted.is_alone  # although the removals have not been applied
+        assert booted.removed_by_log == removed  # although the removals have not been applied
         booted.manifest.update(fault=Fault.LOG_LOST)
     refusal(forced, LostLog)
     refusal(config, LostLog)

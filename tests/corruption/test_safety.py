@@ -498,6 +498,28 @@ def test_a_rebuild_finishes_without_the_other_members(three: list[Member]) -> No
     wait_for(lambda: not Manifest(victim.data_dir / "member").facts.is_rebuilding, "its end")
 
 
+@pytest.mark.parametrize("has_manifest", [True, False])
+def test_a_forced_member_takes_nothing_from_its_former_cluster(
+    three: list[Member], has_manifest: bool
+) -> None:
+    forced, *former = three
+    for member in three:
+        member.stop()
+    forced.flags.append("--force-new-cluster")
+    call(forced.start(), PUT, key=key(MANY))
+    forced.stop()
+    start_all(former)
+    with Client(former[0].endpoint) as client:
+        fill(client)
+    forced.database().unlink()
+    if has_manifest:
+        agree([forced.start()], MANY + 1)
+    else:
+        (forced.data_dir / "member" / "manifest").unlink()
+        forced.spawn()
+        assert "it lists a member that has been removed" in refusal(forced)
+
+
 def test_a_former_member_does_not_spoil_a_restore(three: list[Member], tmp_path: Path) -> None:
     former, *others = leader_first(three)
     backup = str(tmp_path / "backup.db")

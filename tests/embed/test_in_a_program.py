@@ -232,7 +232,8 @@ except Exception as error:
 def test_a_deleted_directory_stops_the_member(tmp_path: Path) -> None:
     told = SimpleQueue[BaseException]()
     member = embed.start(on_fatal=told.put, **settings(tmp_path))
-    shutil.rmtree(tmp_path / "data")
+    # In one step, because the member may be creating a file.
+    shutil.rmtree((tmp_path / "data").rename(tmp_path / "deleted"))
     assert "was deleted or moved while the member was running" in str(told.get(timeout=PATIENCE))
     with pytest.raises(FileNotFoundError):
         member.stop()

@@ -15,15 +15,7 @@ from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.membership import ClusterMember, RaftCluster, changes
 from kvorum.member.raft.codec import decode_conf_change, encode_conf_change
-from kvorum.member.raft.storage import MemoryStorage
-from kvorum.member.raft.types import (
-    NO_LIMIT,
-    ConfChange,
-    ConfChangeType,
-    Entry,
-    EntryType,
-    HardState,
-)
+from kvorum.member.raft.types import ConfChange, ConfChangeType, Entry, EntryType, HardState
 from kvorum.member.server.errors import BadDataDirectory
 from kvorum.member.wal.reading import ReadResult
 from kvorum.member.wal.snapshot import SnapshotRecord
@@ -83,19 +75,6 @@ def force_new_cluster(
         removed=[f"{member:x}" for member in members if member != cluster.local],
     )
     return Forced(HardState(term, log.hard_state.vote, commit), kept, added)
-
-
-def ends_alone(storage: MemoryStorage, applied: Index, cluster: RaftCluster) -> bool:
-    """Return whether the committed entries after ``applied`` remove the last other members, and no
-    later entry adds one."""
-    commit, last = storage.initial_state()[0].commit, storage.last_index()
-    if not cluster.others() or commit <= applied:
-        return False
-    entries = storage.entries(Index(applied + 1), Index(last + 1), NO_LIMIT)
-    return all(
-        _members_at_end(cluster, some, applied)[0].keys() == {cluster.local}
-        for some in (entries[: commit - applied], entries)
-    )
 
 
 def without_leftovers(entries: list[Entry], start: SnapshotRecord) -> list[Entry]:

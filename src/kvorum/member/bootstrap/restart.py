@@ -17,12 +17,15 @@ from kvorum.member.backend import FILE_NAME, Backend, CorruptError
 from kvorum.member.backend.check import check_file
 from kvorum.member.backend.image import is_image
 from kvorum.member.bootstrap.begin import begin_log
-from kvorum.member.bootstrap.force_new import ends_alone, force_new_cluster, without_leftovers
+from kvorum.member.bootstrap.force_new import force_new_cluster, without_leftovers
 from kvorum.member.membership import ClusterMember, FutureVersion, RaftCluster
+from kvorum.member.membership.changes import removed_by
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import (
     EMPTY_HARD_STATE,
+    NO_LIMIT,
     ConfState,
+    Entry,
     HardState,
     Snapshot,
     SnapshotMetadata,
@@ -144,7 +147,7 @@ async def restart(
         snapshot_index=found.start.index,
         remotes=remotes,
         was_converted=found.was_converted,
-        is_alone=is_forced or ends_alone(storage, applied, cluster),
+        removed_by_log=removed_by(_entries_to_apply(storage, applied)),
     )
 
 
@@ -206,6 +209,11 @@ async def _in_thread(loop: asyncio.AbstractEventLoop, work: Callable[[], None]) 
     except asyncio.CancelledError:
         await asyncio.wait([future])
         raise
+
+
+def _entries_to_apply(storage: MemoryStorage, applied: Index) -> list[Entry]:
+    first, commit = Index(applied + 1), storage.initial_state()[0].commit
+    return storage.entries(first, Index(commit + 1), NO_LIMIT) if first <= commit else []
 
 
 def _read_applied(found: _Found) -> tuple[Index, Term]:

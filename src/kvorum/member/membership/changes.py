@@ -5,12 +5,14 @@ The JSON has the same fields as in etcd, because etcd and Kvorum members can sha
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final, Literal, NamedTuple
 
 from kvorum.common.jsontext import go_json, parse_json
 from kvorum.common.types import MemberID
 from kvorum.member.membership.member import ClusterMember
-from kvorum.member.raft.types import NONE, ConfChange, ConfChangeType
+from kvorum.member.raft.codec import decode_conf_change
+from kvorum.member.raft.types import NONE, ConfChange, ConfChangeType, Entry, EntryType
 
 
 class MemberChange(NamedTuple):
@@ -81,3 +83,9 @@ def member_of(change: ConfChange) -> ClusterMember:
     member = ClusterMember.from_json(change.context)
     assert member.id == change.node_id, f"a change of {change.node_id:x} with {member.id:x} in it"
     return member
+
+
+def removed_by(entries: Iterable[Entry]) -> frozenset[MemberID]:
+    """Return the members that these log entries remove."""
+    found = (decode_conf_change(one.data) for one in entries if one.type is EntryType.CONF_CHANGE)
+    return frozenset(one.node_id for one in found if one.type is ConfChangeType.REMOVE_NODE)

@@ -12,6 +12,7 @@ store, and etcd up to 3.6 reads the members from it. The tree, as JSON::
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 
@@ -53,6 +54,11 @@ def build_store(
     count = len(stored["Children"])
     assert count == len(members), (count, len(members))
     return go_json(_store(root, writes)).encode()
+
+
+def removed_in(store: bytes) -> set[MemberID]:
+    """Return the IDs of the former members in the data of a snapshot."""
+    return {MemberID(int(id, 16)) for id in re.findall(rb'"/0/removed_members/([0-9a-f]+)"', store)}
 
 
 def _leaves(

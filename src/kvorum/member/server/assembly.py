@@ -596,7 +596,7 @@ def make_repair(
     )
     repair = RepairService(
         config=given.config,
-        is_alone=given.booted.is_alone,
+        removed_by_log=given.booted.removed_by_log,
         manifest=given.booted.manifest,
         store=state.store,
         cluster=state.cluster,

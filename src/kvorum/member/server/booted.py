@@ -39,8 +39,8 @@ class Booted:
     ``snapshot_index`` is that of the snapshot at the start of the log, and never exceeds
     ``applied``. ``remotes`` are the members of a cluster that this member joins. The transport
     connects to them before the member list arrives through the log. ``was_converted`` is whether
-    this start has taken the directory over from etcd. ``is_alone`` is whether committed entries
-    remove all other members, as after ``--force-new-cluster``, even if ``cluster`` still has them.
+    this start has taken the directory over from etcd. ``removed_by_log`` are the members that
+    committed entries remove, as after ``--force-new-cluster``, even if ``cluster`` still has them.
     """
 
     cluster: RaftCluster
@@ -54,7 +54,7 @@ class Booted:
     term: Term = NO_TERM
     snapshot_index: Index = NO_INDEX
     was_converted: bool = False
-    is_alone: bool = False
+    removed_by_log: frozenset[MemberID] = frozenset()
 
 
 class BootstrappedCluster(NamedTuple):

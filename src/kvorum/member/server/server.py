@@ -310,10 +310,10 @@ class Server:
             self.upkeep.publisher.attempt()
 
     def _purge(self) -> None:
-        if self.repair.manifest.facts.is_rebuilding:
-            return  # after an interruption, the whole log is needed again
         """Delete old ``.snap`` and ``.wal`` files, keeping as many as ``--max-snapshots`` and
         ``--max-wals`` allow."""
+        if self.repair.manifest.facts.is_rebuilding:
+            return  # after an interruption, the whole log is needed again
         self.upkeep.snapshots.purge(self.config.max_snapshots, self.config.max_wals)
 
     # Watches

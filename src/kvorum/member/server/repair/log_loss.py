@@ -63,11 +63,13 @@ class Witness(NamedTuple):
 
 @dataclass(eq=False, repr=False)
 class LogLossDetector:
-    """Both sides of the check. `record` must be called with each message from another member."""
+    """Both sides of the check. `record` must be called with each message from another member.
+    The members in ``ignored`` have been removed, and may have continued as another cluster."""
 
     raft: Raft
     cluster: RaftCluster
     peers: PeerClient
+    ignored: frozenset[MemberID] = frozenset()
     _received: dict[MemberID, _Received] = field(default_factory=dict)
 
     def record(self, message: Message) -> None:
@@ -121,7 +123,7 @@ class LogLossDetector:
         """Ask the members at these URLs, and ignore those that do not respond. Raises LostLog,
         BadDataDirectory."""
         for witness in await asyncio.gather(*[self._ask(url) for url in urls]):
-            if witness is not None and witness.member != self.raft.id:
+            if witness is not None and witness.member not in (self.raft.id, *self.ignored):
                 self._check_received(witness)
                 self._restrict_votes(witness)
 

@@ -109,13 +109,7 @@ class Manifest:
 
     def record_copy(self) -> None:
         """Record that another member's database is about to replace this one's. Raises OSError."""
-        self.update(
-            log_is_complete=False,
-            baseline=None,
-            is_rebuilding=False,
-            is_copy=True,
-            disputed_with=None,
-        )
+        self.update(log_is_complete=False, baseline=None, is_rebuilding=False, is_copy=True)
 
     def record_failure(self, error: BaseException) -> BaseException:
         """If ``error`` shows damage, make the next start repair it. Return the error with which the

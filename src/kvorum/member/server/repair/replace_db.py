@@ -18,11 +18,14 @@ from kvorum.common.directories import fsync_directory, sync_file
 from kvorum.common.log import get_logger
 from kvorum.common.net.urls import parse_url
 from kvorum.common.pb import etcdserverpb as pb
+from kvorum.common.types import MemberID
 from kvorum.member.backend import FILE_NAME, INDEX_NAME, Backend, Bucket, CorruptError, pages
 from kvorum.member.backend.check import CorruptRecords, check_file
 from kvorum.member.backend.database import LOCK_SUFFIX
 from kvorum.member.backend.image import FORMAT
 from kvorum.member.backend.sums import SIZE, is_sound
+from kvorum.member.membership.changes import removed_by
+from kvorum.member.membership.v2store import removed_in
 from kvorum.member.mvcc.integrity import damaged_revisions
 from kvorum.member.peer.handshake import CLUSTER_ID, IMAGES
 from kvorum.member.peer.http_client import HttpClient
@@ -84,6 +87,14 @@ class DatabaseReplacer:
         last, applied = self._start.index + len(self._log.entries), _applied_index(self._database)
         if applied > last:
             raise LostLog(f"it ends at entry {last}, but entry {applied} was applied")
+
+    def removed_members(self) -> set[MemberID]:
+        """Return the members that were removed according to the log and its snapshot."""
+        commit = self._log.hard_state.commit
+        removed = set(removed_by(entry for entry in self._log.entries if entry.index <= commit))
+        with suppress(SnapError):
+            removed |= removed_in(self._snapshots.load_newest().data)
+        return removed
 
     async def fetch(self, http: HttpClient, url: str) -> None:
         """Replace the database with that of the member at ``url``. Raises NoDatabase, and OSError

@@ -18,7 +18,7 @@ from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import Index, MemberID
 from kvorum.member.alarm import AlarmStore
 from kvorum.member.backend import BackendError, CorruptError, CorruptRecord
-from kvorum.member.membership import RaftCluster
+from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.cluster.corruption import WHOLE_CLUSTER
 from kvorum.member.server.cluster.host import PeerHost
@@ -59,11 +59,11 @@ class RepairService:
     ``refusal`` is the error with which the member must reject requests for keys, or None. The
     functions in ``listeners`` are called when it changes. ``agreed`` is when a majority of the
     voters last had this member's data, in seconds since 1970. ``failed`` stops the member.
-    ``is_alone`` is `Booted.is_alone`. Then no other member is asked about the log.
+    ``removed_by_log`` is `Booted.removed_by_log`.
     """
 
     config: ServerConfig
-    is_alone: bool
+    removed_by_log: frozenset[MemberID]
     manifest: Manifest
     store: Store
     cluster: RaftCluster
@@ -84,7 +84,9 @@ class RepairService:
         self.refusal: type[errors.EtcdError] | None = None
         self.listeners: list[Callable[[], None]] = []
         self.agreed = 0.0
-        self.log_loss = log_loss.LogLossDetector(self.raft.core, self.cluster, self.peers)
+        self.log_loss = log_loss.LogLossDetector(
+            self.raft.core, self.cluster, self.peers, self.removed_by_log
+        )
         self.comparison = comparison.Comparison(
             self.checkpoints, self.raft.core, self.cluster, self.peers
         )
@@ -171,19 +173,21 @@ class RepairService:
     async def check_log(self) -> None:
         """Ask the other members whether this one has forgotten anything, or is already running.
         Call this before it takes part. Raises LostLog, BadDataDirectory."""
-        if self.is_alone:
-            return
         own = self.cluster.members.get(self.cluster.local)
         # Unrelated single members with the default settings have the same ID and peer URL.
-        if own is not None and self.cluster.others():
+        if own is not None and self._witnesses():
             await self.log_loss.check_owner(own.peer_urls)
         await self.log_loss.check(self._witness_urls())
 
     def _witness_urls(self) -> list[str]:
         if self.cluster.members:
-            return self._peer_urls()
+            return [url for other in self._witnesses() for url in other.peer_urls]
         # The member has just joined, or nearly everything is lost.
-        return self.manifest.facts.peer_urls or list(self.config.other_urls)
+        urls = self.manifest.facts.peer_urls
+        return list(self.config.other_urls) if urls is None else urls
+
+    def _witnesses(self) -> list[ClusterMember]:
+        return [other for other in self.cluster.others() if other.id not in self.removed_by_log]
 
     def _peer_urls(self) -> list[str]:
         return [url for other in self.cluster.others() for url in other.peer_urls]
@@ -215,7 +219,7 @@ class RepairService:
         explain_at = self._loop.time() + EXPLAIN_INTERVAL_SECONDS
         while not published.is_set():
             await asyncio.sleep(WITNESS_INTERVAL_SECONDS)
-            if not self.raft.leader and not self.is_alone:
+            if not self.raft.leader:
                 await self.log_loss.check(self._witness_urls())
                 if self._loop.time() >= explain_at:
                     explain_at = self._loop.time() + EXPLAIN_INTERVAL_SECONDS

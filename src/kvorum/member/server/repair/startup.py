@@ -24,6 +24,7 @@ from typing import Final
 
 from kvorum.common.config import ServerConfig
 from kvorum.common.log import get_logger
+from kvorum.common.types import MemberID
 from kvorum.member.backend import FILE_NAME, CorruptError
 from kvorum.member.backend.check import CorruptRecords, check_file
 from kvorum.member.membership import ClusterMember, quorum
@@ -82,6 +83,7 @@ class _Repair:
     damage: Exception
     manifest: Manifest
     _views: list[ClusterView] = field(default_factory=list)
+    _removed: set[MemberID] = field(default_factory=set)
     _obstacles: dict[str, str] = field(default_factory=dict)
     """By URL: why that member has not helped."""
 
@@ -116,6 +118,7 @@ class _Repair:
 
     async def _replace_database(self, replacer: DatabaseReplacer) -> bool:
         manifest, self._former = self.manifest, replacer.metadata.NodeID
+        self._removed = replacer.removed_members()
         replacer.check_log()
         found = Fault.SUSPECT if isinstance(self.damage, SuspectDatabase) else Fault.DAMAGED
         if manifest.facts.fault in (Fault.NONE, Fault.DAMAGED):
@@ -193,11 +196,16 @@ class _Repair:
                 self._record_obstacle(url, "it is not responding")
             elif cluster_id not in (0, view.cluster_id):
                 self._record_obstacle(url, "it belongs to another cluster")
+            elif any(member.id in self._removed for member in view.members):
+                # It is behind, or --force-new-cluster has split this member off from it.
+                self._record_obstacle(url, "it lists a member that has been removed")
             else:
                 self._views.append(view)
 
     def _successor(self) -> ClusterView | None:
         """Return a member list with a new member that is waiting in this one's place."""
+        if forces_new_cluster(self.config):
+            return None
         return next((view for view in self._views if view.has_successor(self._former)), None)
 
     def _record_obstacle(self, url: str, why: object) -> None:
@@ -214,6 +222,11 @@ class _Repair:
 
     def _explain(self) -> str:
         """Return why there was no repair, and what the operator can do. This blocks."""
+        if forces_new_cluster(self.config) and self._views:
+            return (
+                "--force-new-cluster needs intact files. Other members are running, so start this"
+                " one without the flag, or use the flag on one of them"
+            )
         obstacles = "; ".join(f"{url}: {why}" for url, why in self._obstacles.items())
         why = f"No other member could help ({obstacles}). " if obstacles else ""
         start_others = "If other members are down, start them, then start this member again."

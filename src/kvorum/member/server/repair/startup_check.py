@@ -71,9 +71,9 @@ def check_files(database: Path, manifest: Manifest) -> None:
     if not database.exists() or not database.stat().st_size:
         _marker(database).touch()
         return
-    # A file that another process is writing to would look damaged.
     fault = manifest.facts.fault
     try:
+        # A file that another process is writing to would look damaged.
         with _locked(database):
             _check_database(database, is_suspect=fault in (Fault.DAMAGED, Fault.SUSPECT))
     except CorruptError as error:
@@ -99,16 +99,18 @@ def undo_unfinished_rebuild(database: Path, manifest: Manifest) -> None:
     if not (has_failed or (facts.is_rebuilding and database.exists() and database.stat().st_size)):
         return
     damaged = database.with_name(database.name + QUARANTINE_SUFFIX)
+    fault = facts.last_fault if has_failed else facts.fault or facts.last_fault
     with _locked(database):
         database.with_name(INDEX_NAME).unlink(missing_ok=True)
         if not facts.can_undo_rebuild:
             database.unlink()
         elif damaged.exists():
             damaged.replace(database)
+        elif has_failed:
+            fault = Fault.SUSPECT  # either it has been put back, or this is the incomplete one
         fsync_directory(database.parent)
     # The start finds the original damage again. After a failure, the log is no source.
     changes = {"log_is_complete": False, "baseline": None} if has_failed else {}
-    fault = facts.last_fault if has_failed else facts.fault or facts.last_fault
     manifest.update(fault=fault, is_rebuilding=False, last_repair=0.0, **changes)
     lg.warn("undid a rebuild from the log that has not finished", path=str(database))
 
