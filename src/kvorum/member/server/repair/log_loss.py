@@ -123,9 +123,10 @@ class LogLossDetector:
         """Ask the members at these URLs, and ignore those that do not respond. Raises LostLog,
         BadDataDirectory."""
         for witness in await asyncio.gather(*[self._ask(url) for url in urls]):
-            if witness is not None and witness.member not in (self.raft.id, *self.ignored):
-                self._check_received(witness)
-                self._restrict_votes(witness)
+            if witness is None or witness.member == self.raft.id or witness.member in self.ignored:
+                continue
+            self._check_received(witness)
+            self._restrict_votes(witness)
 
     async def check_owner(self, urls: Iterable[str]) -> None:
         """Raise BadDataDirectory if this member is already running at one of its own URLs. Call
