@@ -245,6 +245,21 @@ def test_a_snapshot_of_the_leader_is_newer(tmp_path: Path) -> None:
     assert [each.index for each in recorded_snapshots(tmp_path / "wal")] == [0, 31]
 
 
+def test_a_purge_keeps_the_databases_that_wait_for_their_installation(tmp_path: Path) -> None:
+    """On a slow disk, several can arrive before the first snapshot is in the log."""
+
+    async def story(bench: Bench) -> None:
+        bench.append(5)
+        bench.committed(5)
+        for index in (3, 79, 100, 126):
+            bench.files.db_path(index).touch()
+        bench.taker.purge(1, 0)
+        await bench.idle()
+        assert bench.names() == [bench.files.db_path(index).name for index in (79, 100, 126)]
+
+    run(tmp_path, story)
+
+
 def test_old_files_are_purged_and_needed_ones_are_not(tmp_path: Path) -> None:
     async def story(bench: Bench) -> None:
         for number in range(1, 6):

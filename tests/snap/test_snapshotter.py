@@ -101,11 +101,9 @@ def test_purge_keeps_the_newest(files: SnapshotFiles) -> None:
     assert [path.name for path in removed] == [
         files.path_of(1, 1).name,
         files.path_of(1, 2).name,
-        files.db_path(1).name,
-        files.db_path(2).name,
     ]
-    assert len(names(files)) == 10
-    assert len(files.purge(3)) == 4
+    assert len(names(files)) == 12
+    assert len(files.purge(3)) == 2
 
 
 def test_received_databases(files: SnapshotFiles) -> None:

@@ -112,11 +112,12 @@ class SnapshotFiles:
         return self.directory / f"{term:016x}-{index:016x}{SUFFIX}"
 
     def purge(self, keep: int) -> list[Path]:
-        """Delete the oldest files until ``keep`` snapshots and ``keep`` databases are left.
+        """Delete the oldest snapshots until ``keep`` are left. Received databases are not counted,
+        because any number of them may be waiting for their installation: see `release_dbs`.
 
         Returns the deleted files. Raises OSError.
         """
-        return purge(self.directory, SUFFIX, keep) + purge(self.directory, DB_SUFFIX, keep)
+        return purge(self.directory, SUFFIX, keep)
 
     def remove_temporary(self) -> None:
         """Delete incomplete files.

@@ -50,7 +50,8 @@ class SnapshotTaker:
     ``count`` is ``--snapshot-count``. ``keep`` is ``--snapshot-catchup-entries``, the number of
     entries that stay in memory for slow followers. While ``holding()`` is true, all entries stay.
     Fewer are kept if they are larger than half the database, whose size is ``stored()``: a follower
-    that lacks so much can receive the database faster than all these entries.
+    that lacks so much can receive the database faster than all these entries. To limit
+    the memory, ``stored`` may return less.
 
     ``last`` is the index of the latest snapshot. ``saved`` is called for each ``.snap`` file, in
     the disk's thread. ``commit_soon`` makes the backend commit.
@@ -75,6 +76,7 @@ class SnapshotTaker:
         self._memory_count = min(self.count, MEMORY_COUNT)
         self._running = False  # whether a snapshot is being written to disk
         self._forced = False
+        self._committed = Index(0)
         self._kept: deque[tuple[Index, int]] = deque()
         """The entries in memory, grouped by the cuts at which they were counted: the index of the
         last applied entry, and the total size in bytes since the previous cut."""
@@ -116,6 +118,7 @@ class SnapshotTaker:
     def committed(self, index: Index, term: Term, conf_state: ConfState) -> None:
         """Handle a commit of the backend, which contains the results of all entries up to
         ``index``, whose term is ``term``. Take a snapshot at this entry if one is due."""
+        self._committed = index
         # Even if no snapshot is due, because the log in memory is truncated more often.
         self._cut_memory(index, conf_state)
         if not self._is_due(index):
@@ -223,7 +226,10 @@ class SnapshotTaker:
 
     def purge(self, max_snapshots: int, max_wals: int) -> None:
         """Delete the oldest ``.snap`` and ``.wal`` files in the log's thread, until at most these
-        numbers are left. 0 means no limit."""
+        numbers are left. 0 means no limit. Also delete the received databases that are older than
+        this member's own."""
+        outdated = self._committed
+        self.disk.submit(lambda: self.files.release_dbs(outdated), self._purged)
         if max_snapshots:
             self.disk.submit(lambda: self.files.purge(max_snapshots), self._purged)
         if max_wals:
