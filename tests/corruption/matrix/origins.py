@@ -140,6 +140,8 @@ class Cluster:
             config.write_text(f"{config.read_text()}force-new-cluster: true\n")
         node.launch()
         node.retry(RANGE, key=b"k")
+        if node.binary != OURS:  # etcd would remove all other members again at its next start
+            node.flags.remove("--force-new-cluster")
 
     def _up(self, founder: Node) -> None:
         home = founder.home = Home(str(founder.folder / "home"))
