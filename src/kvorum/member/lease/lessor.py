@@ -394,7 +394,7 @@ class Lessor:
         """Detach many keys from their leases."""
         # Usually no key has a lease. In this case, a hundred thousand keys need not be looked up.
         if self._lease_of:
-            for key in keys:
+            for key in filter(self._lease_of.__contains__, keys):
                 self.detach(key)
 
     # The role of the primary

@@ -18,8 +18,9 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, islice
-from typing import Final
+from itertools import chain, compress, islice
+from operator import itemgetter
+from typing import Any, Final
 
 from kvorum.common.types import Item, RevKey
 from kvorum.member.backend import KEY_LIMIT, Columns
@@ -42,11 +43,10 @@ from kvorum.member.mvcc.kv import create_and_version, key_of, lease_of, tombston
 from kvorum.member.mvcc.layer import Layer
 from kvorum.member.mvcc.revision import (
     REV_KEY_LEN,
-    SEPARATOR,
     TOMBSTONE_MARK,
     before,
     main_of,
-    pack_tombstone,
+    tombstones_from,
 )
 from kvorum.member.mvcc.stored import StoredIndex
 from kvorum.member.mvcc.tree import united
@@ -231,7 +231,7 @@ class LayeredIndex:
             deleted += self._end_lives(keys, entries, main, sub + len(deleted))
         # Add all keys to the set together. Adding a hundred thousand one by one would block
         # everything else for too long.
-        self._new.dead = united(self._new.dead, [user_key for _, user_key, _, _ in deleted])
+        self._new.dead = united(self._new.dead, list(map(itemgetter(1), deleted)))
         return deleted
 
     def delete_keys(self, keys: Iterable[bytes], main: int, sub: int) -> list[Deletion]:
@@ -240,12 +240,12 @@ class LayeredIndex:
         for key in keys:
             found = self._find(key)
             if found is not None and not is_dead(found):
-                deleted += self._end_lives((key,), (found,), main, sub + len(deleted))
+                deleted += self._end_lives([key], [found], main, sub + len(deleted))
                 self._new.dead.add(key)
         return deleted
 
     def _end_lives(
-        self, keys: Sequence[bytes], entries: Sequence[KeyIndex], main: int, sub: int
+        self, keys: list[bytes], entries: list[KeyIndex], main: int, sub: int
     ) -> list[Deletion]:
         """Delete those of ``keys`` that are live. The caller must add them to ``dead``.
 
@@ -254,20 +254,22 @@ class LayeredIndex:
         layer = self._new
         # The entry of a key that was put once, without a lease, has this length. None are shorter.
         if len(b"".join(entries)) > len(entries) * REV_KEY_LEN:
-            some = zip(keys, entries, strict=True)
-            live = [(key, found) for key, found in some if not is_dead(found)]
-            keys, entries = [key for key, _ in live], [found for _, found in live]
-            layer.leased.update([(key, 0) for key, found in live if is_leased(found)])
+            are_live = [not is_dead(found) for found in entries]
+            keys, entries = list(compress(keys, are_live)), list(compress(entries, are_live))
+            for key in compress(keys, [is_leased(found) for found in entries]):
+                layer.leased[key] = 0
         # Sub revisions number the changes of a transaction, so the events are in key order.
-        subs = range(sub, sub + len(keys))
-        tombstones = [pack_tombstone(main, SEPARATOR, at, TOMBSTONE_MARK) for at in subs]
-        layer.newest.update(zip(keys, map(after_delete, entries, tombstones), strict=True))
-        layer.older.update(zip(tombstones, entries, strict=True))
+        tombstones = tombstones_from(main, sub, len(keys))
+        after = [after_delete(entries[at], tombstones[at]) for at in range(len(keys))]
+        _update(layer.newest, keys, after)
+        _update(layer.older, tombstones, entries)
         heads = {size: tombstone_head(size) for size in set(map(len, keys))}
         if any(size >= KEY_LIMIT or not size for size in heads):
             layer.long.update([key for key in keys if len(key) >= KEY_LIMIT or not key])
         records = [heads[len(key)] + key for key in keys]
-        return list(zip(tombstones, keys, records, map(revision, entries), strict=True))
+        previous = [revision(found) for found in entries]
+        deleted: Any = zip(tombstones, keys, records, previous, strict=True)  # see `_update`
+        return list(deleted)
 
     # Ranges
 
@@ -556,6 +558,11 @@ class LayeredIndex:
             del long.newest[key]
             long.names.remove(key)
             long.dead.remove(key)
+
+
+def _update(table: Any, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+    rows: Any = zip(keys, values, strict=True)  # mypyc would unpack a typed one
+    table.update(rows)
 
 
 def _merged(runs: list[list[bytes]], size: int, back: bool) -> tuple[list[bytes], bytes | None]:

@@ -55,7 +55,8 @@ _pack: Final = cast(Callable[[bytes, bytes, int, int, int], bytes], _layout.pack
 _unpack: Final = cast(Callable[[bytes], tuple[Any, ...]], _layout.unpack_from)
 assert _layout.size == HEAD
 _pack_numbers: Final = cast(Callable[[int, int, int], bytes], Struct(">QQQ").pack)
-_DEAD_AFTER_ONE: Final = _pack_numbers(0, 0, 1)
+_DEAD_NUMBERS: Final = [_pack_numbers(0, 0, depth) for depth in range(256)]
+_DEPTH: Final = HEAD - 8
 
 
 def founded(rev: RevKey, kind: bytes, created: int, version: int) -> KeyIndex:
@@ -93,9 +94,16 @@ def after_delete(found: KeyIndex, tombstone: RevKey) -> KeyIndex:
     # A tombstone has the same bytes as the start of an entry: the revision, and the mark as the
     # kind.
     if len(found) == REV_KEY_LEN:
-        return tombstone + _DEAD_AFTER_ONE
-    depth: int = _unpack(found)[4]
-    return tombstone + _pack_numbers(0, 0, depth + 1) + _milestones(found, depth)
+        return tombstone + _DEAD_NUMBERS[1]
+    # Compiled, this is several times as fast as `_unpack`, and one request can delete 100,000 keys.
+    depth = 0
+    for at in range(_DEPTH, HEAD):
+        depth = depth * 256 + found[at]
+    is_known = depth + 1 < len(_DEAD_NUMBERS)
+    entry = tombstone + (_DEAD_NUMBERS[depth + 1] if is_known else _pack_numbers(0, 0, depth + 1))
+    if len(found) > HEAD or depth % STEP == 0:
+        entry += _milestones(found, depth)
+    return entry
 
 
 def _milestones(found: KeyIndex, depth: int) -> bytes:

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from struct import Struct
-from typing import Final, cast
+from typing import Any, Final, cast
 
 from kvorum.common.types import Revision, RevKey
 
@@ -38,8 +38,7 @@ finished.
 
 pack_rev: Final = cast(Callable[[int, int, int], RevKey], Struct(">QBQ").pack)
 """``pack_rev(main, SEPARATOR, sub)`` creates a RevKey. For hot paths; otherwise use `rev_key`."""
-pack_tombstone: Final = cast(Callable[[int, int, int, bytes], RevKey], Struct(">QBQc").pack)
-"""``pack_tombstone(main, SEPARATOR, sub, TOMBSTONE_MARK)`` creates the RevKey of a delete."""
+_TOMBSTONE_ENDS: Final = [bytes((last,)) + TOMBSTONE_MARK for last in range(256)]
 _pack_main: Final = Struct(">Q").pack
 
 
@@ -80,3 +79,16 @@ def before(main: int) -> bytes:
     transaction 5.
     """
     return _pack_main(main)
+
+
+def tombstones_from(main: int, sub: int, count: int) -> list[RevKey]:
+    """Return the RevKeys of ``count`` deletes in one transaction, from the sub revision ``sub``."""
+    # Those that differ only in the last byte of their sub revision are created together.
+    found: list[Any] = []
+    end = sub + count
+    while sub < end:
+        start = pack_rev(main, SEPARATOR, sub)[:-1]
+        ends = _TOMBSTONE_ENDS[sub & 255 : (sub & 255) + end - sub]
+        found += [start + last for last in ends]
+        sub += len(ends)
+    return found

@@ -11,7 +11,8 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Final, Protocol
+from operator import itemgetter
+from typing import Any, Final, Protocol
 
 from kvorum.common import errors, failpoint
 from kvorum.common.types import LeaseID, Revision
@@ -34,6 +35,10 @@ from kvorum.member.mvcc.revision import (
 
 MAX_HASHES: Final = 10
 """How many hashes of compactions are saved, as in etcd."""
+
+_KEY: Final[Any] = itemgetter(1)
+_REVISION_AND_RECORD: Final[Any] = itemgetter(0, 2)
+"""Parts of a `Deletion`. With these, a loop over all of them runs in C."""
 
 
 class LeaseAttacher(Protocol):
@@ -191,8 +196,8 @@ class Store(StoreReader):
         handles all keys at once where possible.
         """
         if deleted:
-            self.backend.put_tombstones({rev: record for rev, _, record, _ in deleted})
-            self.leases.detach_all([user_key for _, user_key, _, _ in deleted])
+            self.backend.put_tombstones(dict(map(_REVISION_AND_RECORD, deleted)))
+            self.leases.detach_all(map(_KEY, deleted))
             self.changes += deleted
         return len(deleted)
 
