@@ -38,12 +38,12 @@ HOT = {
     ),
     "common/h2/client": "connection",
     "common/h2/server": (
-        "call connection exchange heads holding http http1 local method responder server service"
+        "budget call connection exchange heads http http1 local method responder server service"
     ),
     "member/lease": "due lessor",
     "member/mvcc": "index keyindex kv layer reading revision store stored",
     "member/mvcc/watch": "batch group hub intervals progress stream sync types wire",
-    "common/pb": "wire",
+    "common/pb": "fields wire",
     "member/peer": (
         "context framing http_connection message_codec msgapp_codec peers rafthttp stream_reader"
         " stream_writer"

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 LOST: Final = int(Code.UNAVAILABLE)
 EXPIRED: Final = int(Code.DEADLINE_EXCEEDED)
+MAX_BACKLOG: Final = 600
+"""Unread bytes at which a stream is not writable. It is small, so that slow clients are common."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +67,12 @@ class SimCall:
             self._client.answer(Outcome(0, bytes(message)))
 
     def charge(self, size: int) -> None:
-        """There is no connection that could be slowed down."""
+        """There is no connection that could be slowed down, and no memory budget."""
+
+    reserve = retain = release = charge
+
+    def writable(self, size: int) -> bool:
+        return self.backlog < MAX_BACKLOG and not self.done
 
     def fail(self, code: int, message: str = "") -> None:
         if not self.done:

@@ -24,7 +24,6 @@ from typing import Any, Final
 import lmdb
 
 from kvorum.common import threads
-from kvorum.member.api.rpc import watch
 from kvorum.member.backend import check, image, pages, worker
 from kvorum.member.mvcc import indexer, stored
 from kvorum.member.server import reactions
@@ -44,9 +43,6 @@ from sim.world import World
 
 SEGMENT_SIZE: Final = 16 * 1024
 """Of the log: small enough that every run cuts and purges segments."""
-
-BACKLOG: Final = 600
-"""Unread bytes of a watch stream from which on its watches wait: so that slow clients are met."""
 
 MAX_UNCOMMITTED: Final = 30_000
 """Uncommitted bytes from which on nothing is applied: so that slow databases are met."""
@@ -83,7 +79,6 @@ def simulated(world: World, *, checks_index: bool = False) -> Iterator[System]:
         for defaults in segment_sizes:
             defaults["segment_size"] = SEGMENT_SIZE
         for module, name, value in (
-            (watch, "BACKLOG", BACKLOG),
             (reactions, "MAX_UNCOMMITTED", MAX_UNCOMMITTED),
             (raftnode, "MAX_UNAPPLIED", MAX_UNCOMMITTED),
             (ranges, "MANY", MANY),

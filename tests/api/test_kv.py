@@ -69,6 +69,7 @@ class Member:
             telemetry=Telemetry(),
             upkeep=SimpleNamespace(late=SimpleNamespace(limit=inf), no_space=None),
             config=make_config(),
+            loop=SimpleNamespace(call_soon=self.waiting.append),
         )
         kv = KVService(cast(Server, server))
         self.methods = {
@@ -111,6 +112,11 @@ class Call:
     def charge(self, cost: int) -> None:
         pass
 
+    retain = charge
+
+    def writable(self, size: int) -> bool:
+        return not self.done
+
     def finish(self) -> None:
         self.done = True
 
@@ -141,6 +147,8 @@ def test_a_read_that_was_given_up_while_it_waited_is_not_carried_out(
     first()
     assert member.store.times == 0
     second()
+    while len(member.waiting) > 2:  # the next chunks of a stream
+        member.waiting.pop()()
     assert member.store.times > 0
     assert wanted.done
 
@@ -148,4 +156,6 @@ def test_a_read_that_was_given_up_while_it_waited_is_not_carried_out(
 def test_a_stream_that_is_given_up_on_the_way_reads_no_further(member: Member) -> None:
     request = pb.RangeRequest(key=b"\0", range_end=b"\0", serializable=True)
     member.call("RangeStream", request, Call(patience=2))
+    while member.waiting:
+        member.waiting.pop()()
     assert member.store.times == 2

@@ -34,12 +34,16 @@ LIBRARY_FAMILIES = {
 OWN_AT_START = {
     "kvorum_damaged_records_repaired_total",
     "kvorum_members_agreed_timestamp_seconds",
+    "kvorum_memory_budget_bytes",
+    "kvorum_memory_budget_evictions_total",
+    "kvorum_memory_budget_refusals_total",
     "kvorum_scrub_timestamp_seconds",
     "kvorum_disk_free_bytes",
     "kvorum_server_failures_total",
 }
 OWN_FAMILIES = OWN_AT_START | {
     "kvorum_certificate_expiry_timestamp_seconds",
+    "kvorum_memory_budget_used_bytes",
     "kvorum_peer_clock_difference_seconds",
 }
 PROCESS_FAMILIES = {

@@ -144,8 +144,11 @@ def watch_all(node: Node, seen: list[bytes]) -> None:
         def send(self, message: bytes) -> None:
             seen.append(message)
 
-        def writable(self) -> bool:
+        def writable(self, size: int) -> bool:
             return True
+
+        def retain(self, size: int) -> None:
+            pass
 
         def break_off(self) -> None:
             raise AssertionError("the watch failed")

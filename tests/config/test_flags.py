@@ -77,6 +77,7 @@ OURS = {
     "backup-keep",
     "backup-recipient",
     "backup-signing-key",
+    "memory-budget-bytes",
     "backup-to",
     "self-check-interval",
     "ui",

@@ -71,6 +71,8 @@ PASSING: Final = "0 again in the same turn, or a few later"
 TROUBLE: Final = "something has to fail, which tests of their own see to"
 SELDOM: Final = {
     "kvorum_certificate_expiry_timestamp_seconds": "there is no TLS here",
+    "kvorum_memory_budget_evictions_total": TROUBLE,
+    "kvorum_memory_budget_refusals_total": TROUBLE,
     "etcd_debugging_mvcc_slow_watcher_total": PASSING,
     "etcd_disk_defrag_inflight": PASSING,
     "etcd_mvcc_db_open_read_transactions": PASSING,

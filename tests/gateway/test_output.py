@@ -10,11 +10,12 @@ import pytest
 from support.loops import story
 
 from kvorum.common.h2.server import HttpRequest
+from kvorum.common.h2.server.budget import Account, MemoryBudget
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.api.gateway import shares as shares_module
+from kvorum.member.api import shares as shares_module
 from kvorum.member.api.gateway.answers import Lines
 from kvorum.member.api.gateway.output import MOST_UNREAD, Output
-from kvorum.member.api.gateway.shares import Shares
+from kvorum.member.api.shares import Shares
 
 
 class Reader:
@@ -59,7 +60,8 @@ class Bench:
         self.output = self.another("a")
 
     def another(self, client: str) -> Output:
-        return Output(self.shares, client, lambda _, error: self.failures.append(error))
+        account = Account(MemoryBudget())
+        return Output(self.shares, client, account, lambda _, error: self.failures.append(error))
 
 
 async def turns(count: int) -> None:
@@ -133,6 +135,7 @@ async def test_an_answer_that_cannot_be_made_is_broken_off(monkeypatch: pytest.M
 async def test_no_json_is_made_for_a_client_that_has_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench(monkeypatch)
     request = HttpRequest("POST", "/v3/watch", "", [], b"", "1.1")
+    request.account = Account(MemoryBudget())
     lines = Lines(pb.SnapshotResponse, bench.shares, request, lambda *_: None)
     lines.call = Mock()
     lines.send(pb.SnapshotResponse(blob=b"x" * 1_000_000).SerializeToString())

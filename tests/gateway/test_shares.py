@@ -7,8 +7,8 @@ import asyncio
 import pytest
 from support.loops import story
 
-from kvorum.member.api.gateway import shares as module
-from kvorum.member.api.gateway.shares import Shares
+from kvorum.member.api import shares as module
+from kvorum.member.api.shares import Shares
 
 
 class Errand:

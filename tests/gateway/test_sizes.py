@@ -18,7 +18,7 @@ from support.rpc import PUT, WATCH_PATH
 
 from kvorum.common.errors import Code
 from kvorum.embed import Member
-from kvorum.member.api.sizes import client_limits, largest_message
+from kvorum.member.api.sizes import client_limits
 
 SMALL = 100_000
 TOO_LARGE = "etcdserver: request is too large"
@@ -106,7 +106,7 @@ async def test_messages_of_streams(tmp_path: Path) -> None:
 @pytest.mark.parametrize("most", [1, 1_572_864, 10_485_760, 104_857_600])
 def test_one_of_the_largest_requests_always_fits(tmp_path: Path, most: int) -> None:
     config = config_of(tmp_path, max_request_bytes=most)
-    limits, message = client_limits(config), largest_message(config)
+    limits, message = client_limits(config), config.max_message_bytes
     assert limits.max_receive_message == message
     assert min(limits.max_receive_backlog, limits.max_http_body) > message * 4 // 3
-    assert limits.max_held_together >= max(limits.max_receive_backlog, limits.max_http_body)
+    assert config.memory_budget >= 4 * limits.max_http_body

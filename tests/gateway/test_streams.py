@@ -16,7 +16,7 @@ from support.loops import until
 from kvorum.common.errors import Code
 from kvorum.common.h2.server.local import LocalCall
 from kvorum.embed import Member
-from kvorum.member.api.gateway import shares
+from kvorum.member.api import shares
 from kvorum.member.api.gateway.feeding import Feeder
 from kvorum.member.api.gateway.websocket import close_frame
 

@@ -14,6 +14,7 @@ import hpack
 from kvorum.common.h2.core import frames
 from kvorum.common.h2.core.deadlines import Deadlines
 from kvorum.common.h2.core.limits import Limits
+from kvorum.common.h2.server.budget import Account, MemoryBudget
 from kvorum.common.h2.server.call import Call
 from kvorum.common.h2.server.connection import ServerConnection
 from kvorum.common.h2.server.http import HttpRequest, ResponseWriter
@@ -141,6 +142,7 @@ class Wire:
         *,
         http: Callable[[ResponseWriter, HttpRequest], None] | None = None,
         greet: bool = True,
+        budget: MemoryBudget | None = None,
     ) -> None:
         self.now = 100.0
         self.calls: list[Call] = []
@@ -156,7 +158,8 @@ class Wire:
             report=lambda _, error: self.reports.append(error),
         )
         self.limits = limits or Limits()
-        self.conn = ServerConnection(service, self.limits, self._wake, self.now)
+        account = Account(budget or MemoryBudget())
+        self.conn = ServerConnection(service, self.limits, self._wake, self.now, account=account)
         self.encoder = hpack.Encoder()
         self.reader = Reader()
         if greet:

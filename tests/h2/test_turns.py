@@ -17,6 +17,8 @@ from kvorum.common.h2.core import frames
 from kvorum.common.h2.core.limits import CALL_COST, Limits
 from kvorum.common.h2.server import Call, Method
 from kvorum.common.h2.server import server as engine
+from kvorum.common.h2.server.budget import Account, MemoryBudget
+from kvorum.common.h2.server.call import CALL_MEMORY
 from kvorum.common.h2.server.connection import ServerConnection
 
 LIMITS = Limits()
@@ -140,7 +142,7 @@ def test_a_client_waits_for_answers_before_it_may_ask_more() -> None:
     assert not wire.conn.behind
     wire.calls[0].reply(b"")
     wire.calls[4].reply(b"")
-    assert wire.conn.under_way == wire.conn.service.under_way == 0
+    assert wire.conn.under_way == wire.conn.account.budget.requests == 0
 
 
 @pytest.mark.parametrize("end", ["reset", "deadline", "lost"])
@@ -154,7 +156,7 @@ def test_calls_that_are_given_up_do_not_count(end: str) -> None:
         wire.tick(2)
     else:
         wire.conn.lost()
-    assert wire.conn.under_way == wire.conn.service.under_way == 0
+    assert wire.conn.under_way == wire.conn.running == 0
 
 
 def test_calls_that_wait_for_other_clients_keep_nobody_waiting() -> None:
@@ -164,12 +166,15 @@ def test_calls_that_wait_for_other_clients_keep_nobody_waiting() -> None:
     assert len(wire.conn.streams) == 20
     assert not wire.conn.choked
     wire.conn.lost()
-    assert wire.conn.under_way == wire.conn.service.under_way == 0
+    assert wire.conn.under_way == wire.conn.running == 0
 
 
 def test_each_connection_gets_a_few_calls_when_others_have_too_many() -> None:
-    wire = Wire(limits=Limits(max_under_way_together=10 * CALL_COST))
-    other = ServerConnection(wire.conn.service, wire.limits, lambda: None, wire.now)
+    budget = MemoryBudget(40 * CALL_MEMORY)  # congested by more than ten calls
+    wire = Wire(budget=budget)
+    other = ServerConnection(
+        wire.conn.service, wire.limits, lambda: None, wire.now, account=Account(budget)
+    )
     sids = range(1, 201, 2)
     requests = b"".join(wire.request(sid, b"", path=HOLD) for sid in sids)
     wire.send(requests)

@@ -150,8 +150,14 @@ class Sink:
             for stream in self.closes:
                 stream.close()
 
-    def writable(self) -> bool:
+    def writable(self, size: int = 0) -> bool:
         return self.room is None or len(self.sent) < self.room
+
+    def retain(self, size: int) -> None:
+        pass
+
+    def release(self, size: int) -> None:
+        pass
 
     def break_off(self) -> None:
         self.broken_off = True

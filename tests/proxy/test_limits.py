@@ -22,7 +22,6 @@ from support.member import Member, MemberFactory
 from kvorum.common import errors
 from kvorum.common.h2.core import RpcError
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.member.server.places import Shares
 from kvorum.proxy import cache
 from kvorum.proxy.messages import MAX_REQUEST_PARTS, Rewriter, parts
 
@@ -116,20 +115,37 @@ async def test_clients_take_turns_with_large_messages() -> None:
     assert finished.count(("stranger", 501)) == 20
 
 
-def test_each_client_leaves_a_share_for_the_next() -> None:
-    shares = Shares(100)
-
-    def take_all(client: str) -> int:
-        for count in range(100):
+@story
+async def test_each_client_leaves_a_share_for_the_next(
+    members: MemberFactory, member: Member
+) -> None:
+    proxy = proxy_for(members, [member])
+    async with Caller(proxy) as greedy, Caller(proxy) as other:
+        stream, response = await greedy.watching(), pb.WatchResponse()
+        while not response.canceled:
+            stream.send(create_request={"key": bytes(1_000_000) + b"%d" % response.watch_id})
             try:
-                shares.take(client)
-            except errors.RequestTooManyRequests:
-                return count
-        raise AssertionError("there is no limit")
+                response = await stream.next()
+            except RpcError as error:
+                response = pb.WatchResponse(canceled=True, cancel_reason=error.message)
+        assert response.cancel_reason == errors.MemoryBudgetExhausted.message
+        watch = await other.watch(b"share")
+        written = await other.put(b"share")
+        assert await watch.revisions(written) == [written]
 
-    assert [take_all(client) for client in "abc"] == [50, 25, 13]
-    shares.release("a", 50)
-    assert take_all("d") == 31
+
+@story
+async def test_large_reads_wait_for_memory(members: MemberFactory) -> None:
+    member = single(members)
+    proxy = proxy_for(members, [member], "--namespace=a/")
+    async with Caller(proxy) as caller:
+        for number in range(60):
+            await caller("Put", key=b"%02d" % number, value=bytes(1_000_000))
+        reads = [caller("Range", key=b"0", range_end=b"1") for _ in range(20)]
+        for response in await asyncio.gather(*reads):
+            assert [kv.key for kv in response.kvs] == [b"%02d" % number for number in range(10)]
+        with pytest.raises(RpcError, match=errors.ResponseExceedsBudget.message):
+            await caller("Range", key=b"0", range_end=b"9")
 
 
 @story

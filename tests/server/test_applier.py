@@ -29,6 +29,7 @@ from kvorum.member.server.consensus import proposer as proposer_module
 from kvorum.member.server.consensus.proposer import CONF_CHANGE
 from kvorum.member.server.consensus.request import decode_request, encode_request
 from kvorum.member.server.errors import CannotApply
+from kvorum.member.server.kv.puts import parse_put
 
 
 @pytest.fixture
@@ -122,7 +123,9 @@ def test_a_batch_counts_its_own_requests(bench: Bench) -> None:
 
 def test_a_batch_may_stop_after_a_request_that_can_be_slow(bench: Bench) -> None:
     keys = pb.DeleteRangeRequest(key=b"a", range_end=b"z")
-    for request in (pb.PutRequest(key=b"a"), keys, pb.PutRequest(key=b"b")):
+    plain = parse_put(pb.PutRequest(key=b"a", value=b"1").SerializeToString())
+    bench.proposer.propose("put", plain, Caller())
+    for request in (keys, pb.PutRequest(key=b"b")):
         bench.propose(request)
     entries = bench.entries()
     first = bench.applier.apply(entries, change_conf, until=0.0)

@@ -327,6 +327,7 @@ def test_large_entries_stay_only_while_the_database_is_larger(
     monkeypatch.setattr(snapshotter, "MIN_KEPT", 5_000)
 
     async def story(bench: Bench) -> None:
+        bench.cluster.add(ClusterMember(MemberID(ME + 1), ("http://p:2",), "follower", ()))
         stored = 60_000
         bench.taker.stored = lambda: stored
         bench.append(500, size=100)

@@ -286,6 +286,37 @@ class Unhealthy(Unavailable, message="etcdserver: unhealthy cluster"): ...
 class Corrupt(EtcdError, code=Code.DATA_LOSS, message="etcdserver: corrupt cluster"): ...
 
 
+class MemoryBudgetExhausted(
+    EtcdError,
+    code=Code.RESOURCE_EXHAUSTED,
+    message="kvorum: the server's memory for requests is used up; try again later, or raise"
+    " --memory-budget-bytes",
+): ...
+
+
+class ResponseExceedsBudget(
+    EtcdError,
+    code=Code.RESOURCE_EXHAUSTED,
+    message="kvorum: the response needs too much memory; request fewer keys, or raise"
+    " --memory-budget-bytes",
+): ...
+
+
+class SlowReader(
+    EtcdError,
+    code=Code.ABORTED,
+    message="kvorum: the client read its response so slowly that it kept a compaction waiting",
+): ...
+
+
+class ResponseDropped(
+    EtcdError,
+    code=Code.UNKNOWN,  # not one that invites a retry
+    message="kvorum: the request was executed, but its response was dropped, because it needed too"
+    " much of --memory-budget-bytes or was read too slowly",
+): ...
+
+
 class DamagedRecord(
     EtcdError,
     code=Code.DATA_LOSS,

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import ctypes
+import gc
 import resource
 import sys
+
+_is_dedicated = False
 
 
 def has_interpreter() -> bool:
@@ -29,6 +32,29 @@ def resident_bytes() -> int:
     """Return the memory in use in bytes, or 0 if Linux does not provide it."""
     stat = stat_fields()
     return int(stat[21]) * resource.getpagesize() if stat else 0
+
+
+def anonymous_bytes(pid: int | str = "self") -> int:
+    """Return the memory in use without mapped files, or 0 if Linux does not provide it."""
+    try:
+        with open(f"/proc/{pid}/statm") as file:
+            _, resident, mapped, *_ = map(int, file.read().split())
+    except OSError:
+        return 0
+    return (resident - mapped) * resource.getpagesize()
+
+
+def dedicate() -> None:
+    """Record that this process runs nothing but Kvorum."""
+    global _is_dedicated
+    _is_dedicated = True
+
+
+def collect_garbage() -> None:
+    """Free reference cycles, and Python's caches of objects, each of which can keep a megabyte from
+    being returned. In somebody else's program, that could take long, so this does nothing."""
+    if _is_dedicated:
+        gc.collect()
 
 
 def return_freed_memory() -> None:

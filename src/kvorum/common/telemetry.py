@@ -341,6 +341,25 @@ class ServerMetrics:
         )
 
 
+class MemoryMetrics:
+    """The memory budget for requests and responses in progress."""
+
+    def __init__(self, r: Registry) -> None:
+        self.limit = r.gauge("kvorum_memory_budget_bytes", "The value of --memory-budget-bytes.")
+        self.used = r.gauges(
+            "kvorum_memory_budget_used_bytes",
+            "Memory of running requests, of what clients retain (streams, watches), and of buffers"
+            " (incomplete requests, unsent responses).",
+            "kind",
+        )
+        self.refused = r.counter(
+            "kvorum_memory_budget_refusals_total", "Calls and watches refused for lack of memory."
+        )
+        self.evicted = r.counter(
+            "kvorum_memory_budget_evictions_total", "Connections closed for lack of memory."
+        )
+
+
 class BackupMetrics:
     """Backups.
 
@@ -543,6 +562,7 @@ class Telemetry:
         self.snap = SnapMetrics(r)
         self.client = ClientMetrics(r)
         self.server = ServerMetrics(r)
+        self.memory = MemoryMetrics(r)
         self.lease = LeaseMetrics(r)
         self.disk = DiskMetrics(r)
         self.mvcc = MvccMetrics(r)

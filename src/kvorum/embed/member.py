@@ -359,6 +359,7 @@ class Member:
             takes_upgrade=self._takes_upgrade,
             refuse_size=self._refuse_size,
             http_over_h2c=False,
+            budget=self.server.budget,
         )
         self.server.consensus.raft.followed_by.append(server.arm)
         await self._clients.serve(bound, server, acceptor=acceptor)

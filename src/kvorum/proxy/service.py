@@ -22,27 +22,32 @@ from kvorum.common.failures import log_failure
 from kvorum.common.h2.client.connection import Metadata
 from kvorum.common.h2.core.status import RpcError
 from kvorum.common.h2.server import Call, Method
+from kvorum.common.h2.server.budget import SMALL
+from kvorum.common.h2.server.call import REQUEST_COPIES
 from kvorum.common.log import get_logger
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.rounds import client_of
 from kvorum.member.api.methods import METHODS, MethodKind, Rpc
-from kvorum.member.server.places import Places, Shares
+from kvorum.member.api.rpc.unary import TASK_MEMORY, check_fields, until_writable
+from kvorum.member.server.places import Places
 from kvorum.member.server.tasks import Work
 from kvorum.member.server.users import passwords
 from kvorum.proxy import namespace
 from kvorum.proxy.cache import Cache
 from kvorum.proxy.messages import FEW_PARTS, MAX_REQUEST_PARTS, Rewriter, parts
 from kvorum.proxy.resolver import Resolver
+from kvorum.proxy.responses import ResponseMemory
 from kvorum.proxy.shared_calls import SharedCalls
-from kvorum.proxy.upstream import NEEDS_LEADER, Upstream
-from kvorum.proxy.watches import BACKLOG, WatchCall, Watches
+from kvorum.proxy.upstream import NEEDS_LEADER, OnData, Upstream
+from kvorum.proxy.watches import WatchCall, Watches
 
 RENEWAL_PAUSE: Final = 0.25
 """Seconds between two renewals of a lease."""
 MAX_QUEUED: Final = 1024
 """A stream is paused at this many open requests, or at one with this many bytes."""
-MAX_WAITING: Final = 100_000
-"""How many calls of all clients may wait for a lock or an election, or be streams."""
+MAX_STEPS: Final = 20_000
+"""The size of a transaction whose fields are parsed, as for `check_fields`. This is twice what a
+member accepts by default."""
 MAX_HASHING: Final = 8
 """How many calls with a password a member gets at a time. It queues them per connection, so a long
 queue there would make all clients wait for one."""
@@ -53,6 +58,7 @@ _WITH_KEYS: Final = (".KV", ".Lease", ".Lock", ".Election")
 _SERVICES: Final = (*_WITH_KEYS, ".Watch", ".Cluster", ".Maintenance", ".Auth")
 _CHANGE_NO_KEYS: Final = ("Range", "LeaseGrant", "LeaseTimeToLive", "LeaseKeepAlive", "Status")
 _WITH_PASSWORD: Final = ("Authenticate", "UserAdd", "UserChangePassword")
+_REPEATABLE: Final = ("Range", "LeaseTimeToLive", "LeaseLeases")
 _WAITING: Final = ("Lock", "Campaign")
 
 Reply = Callable[[], Awaitable[None]]
@@ -95,7 +101,6 @@ class Proxy:
         self.watches = Watches(upstream, self._prefix, self._rewriter)
         self._renewals = SharedCalls(RENEWAL_PAUSE)
         self._hashing = Places(MAX_HASHING, passwords.MAX_WAITING)
-        self._waiting = Shares(MAX_WAITING)
         self._revision = 0  # the highest one in a response
 
     def _handle(self, rpc: Rpc, call: Call, message: bytes = b"") -> None:
@@ -103,55 +108,84 @@ class Proxy:
         metadata += (NEEDS_LEADER,) if NEEDS_LEADER in call.metadata else ()
         if self._options.experimental_enable_grpc_logging:  # no contents, which may be secret
             lg.info("started call", method=rpc.path, peer=call.peer, request_bytes=len(message))
-        if rpc.kind is MethodKind.UNARY and rpc.name not in _WAITING:
-            _serve(call, self._forward(rpc, call, message, metadata))
-            return
-        client = client_of(call)
-        self._waiting.take(client)
-        call.settle()  # it may wait for other calls of the same client
+        try:
+            self._start(rpc, call, message, metadata)
+        except RpcError as error:
+            call.fail(error.code, error.message)
+
+    def _start(self, rpc: Rpc, call: Call, message: bytes, metadata: Metadata) -> None:
+        self.upstream.check_size(message)
+        call.reserve(TASK_MEMORY + check_fields(rpc.request, message, MAX_STEPS))
+        if rpc.kind is not MethodKind.UNARY or rpc.name in _WAITING:
+            call.settle()  # it may wait for other calls of the same client
+        elif rpc.name in _WITH_PASSWORD:
+            call.retain_request(may_refuse=len(message) > SMALL)
         if rpc.path == WATCH.path:
             watches = WatchCall(self.watches, call, metadata)
             call.on_writable = watches.resume
-            task = _serve(call, _converse(call, watches.receive, ends_with_requests=False))
+            task = _serve(call, _converse(call, rpc, watches.receive, ends_with_requests=False))
             task.add_done_callback(lambda _: watches.close())
         elif rpc.path == KEEP_ALIVE.path:
             renew = partial(self._renew, call, metadata)
-            task = _serve(call, _converse(call, renew, ends_with_requests=True))
+            _serve(call, _converse(call, rpc, renew, ends_with_requests=True))
         else:
-            task = _serve(call, self._forward(rpc, call, message, metadata))
-        task.add_done_callback(lambda _: self._waiting.release(client))
+            # Parsed here, where the connection's time in this turn of the event loop is counted.
+            _serve(call, self._forward(rpc, call, _parse(rpc, message), metadata))
 
-    async def _forward(self, rpc: Rpc, call: Call, message: bytes, metadata: Metadata) -> None:
-        self.upstream.check_size(message)  # before it is parsed
-        request, client = rpc.request.FromString(message), client_of(call)
-        if rpc.path == MEMBER_LIST.path and self._options.advertise_client_url:
-            call.reply((await self.resolver.members(metadata)).SerializeToString())
-        elif rpc.name in _WITH_PASSWORD:
-            async with self._hashing.one_for(client):
-                call.reply(await self.upstream.ask(rpc.path, message, metadata))
-        elif rpc.kind is MethodKind.UNARY:
-            call.reply(await self.ask(rpc.path, request, metadata, client))
-        else:
-            message = await self._encode(rpc, request, client)
-            stream, raw = await self.upstream.open(rpc.path, message, metadata)
-            async with stream:
-                while raw:
-                    call.send(await self._restore(rpc, raw, client))
-                    await _drained(call)
-                    raw = await stream.recv() or b""
+    async def _forward(self, rpc: Rpc, call: Call, request: Any, metadata: Metadata) -> None:
+        client = client_of(call)
+        # A response is joined from its frames, and with a namespace, also parsed and encoded.
+        memory = ResponseMemory(call, 4 if self._prefix else 2, is_read=rpc.name in _REPEATABLE)
+        try:
+            if rpc.path == MEMBER_LIST.path and self._options.advertise_client_url:
+                response = (await self.resolver.members(metadata)).SerializeToString()
+            elif rpc.name in _WITH_PASSWORD:
+                async with self._hashing.one_for(client):
+                    message = request.SerializeToString()
+                    response = await self.upstream.ask(rpc.path, message, metadata)
+            elif rpc.kind is MethodKind.UNARY:
+                await self._add_prefix(rpc, request, client)
+                ask = partial(self._ask, rpc, request, metadata, client, on_data=memory.received)
+                response = await memory.fetch(ask)
+            else:
+                await self._forward_stream(rpc, call, request, metadata, memory=memory)
+                return
+        finally:
+            memory.set(0)
+        call.reply(response)
 
-    async def ask(
-        self, path: str, request: Any, metadata: Metadata = (), client: object = None
-    ) -> bytes:
+    async def _forward_stream(
+        self, rpc: Rpc, call: Call, request: Any, metadata: Metadata, *, memory: ResponseMemory
+    ) -> None:
+        client = client_of(call)
+        await self._add_prefix(rpc, request, client)
+        stream, raw = await self.upstream.open(
+            rpc.path, request.SerializeToString(), metadata, on_data=memory.received
+        )
+        async with stream:
+            while raw:
+                call.send(await self._restore(rpc, raw, client))
+                del raw
+                memory.set(stream.buffered)
+                await until_writable(call, 0)
+                raw = await stream.recv() or b""
+
+    async def ask(self, path: str, request: Any, metadata: Metadata = ()) -> bytes:
         """Return the response to a unary request, which may be changed, as a client would get it.
         Raises RpcError, errors.TooManyOps."""
-        rpc, least = METHODS[path], self._revision
+        await self._add_prefix(METHODS[path], request, None)
+        return await self._ask(METHODS[path], request, metadata, None, on_data=None)
+
+    async def _ask(
+        self, rpc: Rpc, request: Any, metadata: Metadata, client: object, *, on_data: OnData | None
+    ) -> bytes:
+        path, least = rpc.path, self._revision
         in_order = self._options.experimental_serializable_ordering and ".KV/" in path
         if in_order and path == TXN.path:
             await self._rewriter.rewrite(parts(request, MAX_REQUEST_PARTS), _linearize, client)
-        message = await self._encode(rpc, request, client)
+        message = request.SerializeToString()
         lane = hash(client) % RANGE_LANES if _writes_ranges(path, request) else None
-        ask = partial(self.upstream.ask, path, message, metadata, lane=lane)
+        ask = partial(self.upstream.ask, path, message, metadata, lane=lane, on_data=on_data)
         is_cached = path == RANGE.path and request.serializable
         try:
             raw = await (self.cache.read((message, metadata), request, ask) if is_cached else ask())
@@ -163,15 +197,15 @@ class Proxy:
         if in_order:
             if is_cached and _revision(raw) < least:
                 request.serializable = False
-                raw = await self.upstream.ask(path, request.SerializeToString(), metadata)
+                message = request.SerializeToString()
+                raw = await self.upstream.ask(path, message, metadata, on_data=on_data)
             self._revision = max(self._revision, _revision(raw))
         return await self._restore(rpc, raw, client)
 
-    async def _encode(self, rpc: Rpc, request: Message, client: object) -> bytes:
+    async def _add_prefix(self, rpc: Rpc, request: Message, client: object) -> None:
         if self._prefix and rpc.service.endswith(_WITH_KEYS):
             add = partial(namespace.add_prefix, self._prefix)
             await self._rewriter.rewrite(parts(request, MAX_REQUEST_PARTS), add, client)
-        return request.SerializeToString()
 
     async def _restore(self, rpc: Rpc, raw: bytes, client: object) -> bytes:
         if not self._prefix or not rpc.service.endswith(_WITH_KEYS):
@@ -191,6 +225,13 @@ class Proxy:
             call.send(await renewal())
 
         return reply
+
+
+def _parse(rpc: Rpc, message: bytes) -> Message:
+    try:
+        return rpc.request.FromString(message)
+    except DecodeError as error:
+        raise RpcError(Code.INTERNAL, f"grpc: error unmarshalling request: {error}") from None
 
 
 def _writes_ranges(path: str, request: Any) -> bool:
@@ -241,23 +282,33 @@ def _serve(call: Call, work: Work) -> asyncio.Task[None]:
     return task
 
 
-def _converse(call: Call, receive: Callable[[bytes], Reply], *, ends_with_requests: bool) -> Work:
+def _converse(
+    call: Call, rpc: Rpc, receive: Callable[[bytes], Reply], *, ends_with_requests: bool
+) -> Work:
     """Handle a stream of requests. ``receive`` starts the work for each as soon as it arrives, and
     the functions that it returns respond in order."""
-    queue: asyncio.Queue[Reply | None] = asyncio.Queue()
+    queue: asyncio.Queue[tuple[Reply, int] | None] = asyncio.Queue()
 
     def received(message: bytes) -> None:
         try:
-            queue.put_nowait(receive(message))
+            size = TASK_MEMORY + REQUEST_COPIES * len(message) + check_fields(rpc.request, message)
+            call.retain(size)
+            queue.put_nowait((receive(message), size))
         except DecodeError as error:
             call.abandon(Code.INTERNAL, f"grpc: failed to unmarshal the received message: {error}")
-        if queue.qsize() >= MAX_QUEUED or len(message) > MAX_QUEUED:
+        except EtcdError as error:
+            call.abandon(error.code, error.message)
+        is_full = queue.qsize() >= MAX_QUEUED or not call.account.can_retain(2 * TASK_MEMORY)
+        if is_full or len(message) > MAX_QUEUED:
             call.pause_reading()
 
     async def respond() -> None:
-        while finish := await queue.get():
+        while request := await queue.get():
+            finish, size = request
             await finish()
-            await _drained(call)
+            del request, finish  # an idle stream must not keep its last request
+            call.release(size)
+            await until_writable(call, 0)
             if queue.empty():
                 call.resume_reading()
 
@@ -265,14 +316,3 @@ def _converse(call: Call, receive: Callable[[bytes], Reply], *, ends_with_reques
     if ends_with_requests:
         call.on_end = partial(queue.put_nowait, None)
     return respond()
-
-
-async def _drained(call: Call) -> None:
-    """If the client is behind, wait until it has read its responses."""
-    if call.backlog > BACKLOG:
-        writable, then = asyncio.Event(), call.on_writable
-        call.on_writable = writable.set
-        await writable.wait()
-        call.on_writable = then
-        if then is not None:
-            then()

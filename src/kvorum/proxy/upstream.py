@@ -43,6 +43,8 @@ _FOLLOWING: Final = ("/Watch", "/Observe")
 """Streams that would miss changes on an isolated member without noticing."""
 _TIMED_OUT: Final = "etcdserver: request timed out"
 
+OnData = Callable[[StreamCall], None]
+
 lg = get_logger()
 
 
@@ -78,10 +80,12 @@ class Upstream:
         *,
         is_read: bool = False,
         lane: object = None,
+        on_data: OnData | None = None,
     ) -> bytes:
         """Return the response to a request. ``is_read`` says that a transaction does not write.
-        `Pool.start` explains ``lane``. Raises RpcError."""
-        start = partial(self.open, path, message, is_read=is_read, lane=lane)
+        `Pool.start` explains ``lane``. ``on_data`` is called when a part of the response has
+        arrived. Raises RpcError."""
+        start = partial(self.open, path, message, is_read=is_read, lane=lane, on_data=on_data)
         # A member without a leader may be isolated, so it is asked to refuse the call.
         try:
             return (await start((*metadata, NEEDS_LEADER)))[1]
@@ -98,6 +102,7 @@ class Upstream:
         *,
         is_read: bool = False,
         lane: object = None,
+        on_data: OnData | None = None,
     ) -> tuple[StreamCall, bytes]:
         """Start a call, and return it with its first response. A write is never sent twice. Raises
         RpcError."""
@@ -108,16 +113,16 @@ class Upstream:
             failures = []
             for url, pool in [(url, self._pools[url]) for url in self.urls]:
                 try:
-                    return await _first_response(
-                        await pool.start(path, metadata, lane), path, message
-                    )
+                    stream = await pool.start(path, metadata, lane)
+                    stream.rpc.on_data = on_data and partial(on_data, stream)
+                    return await _first_response(stream, path, message)
                 except RpcError as error:
                     if not _is_members_fault(error):
                         raise
                     self._leave(url, error.message)
                     if not (is_read or is_undone(error)):
                         raise
-                    failures.append(error)
+                    failures.append(error.with_traceback(None))  # it would refer to the request
             # If the members respond, their refusal is the answer, and the client may try again.
             refusal = next((error for error in failures if not error.unprocessed), None)
             if refusal or monotonic() > deadline:

@@ -25,11 +25,9 @@ from kvorum.common.h2.client.connection import Metadata
 from kvorum.common.h2.core.status import RpcError
 from kvorum.common.h2.server import Call
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.rounds import client_of
 from kvorum.common.telemetry import GRPC_CODES
 from kvorum.member.mvcc.watch.stream import DUPLICATE_ID, EMPTY_RANGE
 from kvorum.member.mvcc.watch.wire import watch_id_field
-from kvorum.member.server.places import Shares
 from kvorum.proxy import namespace
 from kvorum.proxy.messages import Rewriter, parts
 from kvorum.proxy.shared_calls import SharedCalls
@@ -43,11 +41,9 @@ from kvorum.proxy.upstream import (
 
 BACKLOG: Final = 1 << 20
 """Unsent bytes at which a call's watchers leave their feeds. Each watcher adds a KiB to it."""
-MAX_WATCHERS: Final = 200_000
-"""The number of watches of all clients, whether or not they are merged. Each may need a feed, and
-with it a stream: at 250 streams per connection, that takes most of `pool.MAX_CONNECTIONS`."""
-MAX_SUBJECT: Final = 1024
-"""A watch counts once more for each this many bytes of its keys."""
+WATCHER_MEMORY: Final = 512
+FEED_MEMORY: Final = 12288
+"""The bytes for a watcher, and for a feed with its task and stream, without their keys."""
 STEP_WATCHERS: Final = 100
 """How many watchers of a call that has ended are removed per turn of the event loop."""
 PROGRESS_SECONDS: Final = 0.5
@@ -66,7 +62,6 @@ class Watches:
         self.feeds: dict[bytes, list[WatchFeed]] = {}
         self.feed_count = self.joined = self.merged_events = 0
         self.checks = SharedCalls(pause=0)
-        self.shares = Shares(MAX_WATCHERS)
         self.needing_leader: set[Call] = set()
         upstream.on_leaderless = self.end_calls_needing_leader
 
@@ -79,11 +74,13 @@ class Watches:
         for watcher in watchers:
             self.leave(watcher)
         for watcher in sorted(watchers, key=lambda watcher: watcher.start):
-            usable = [f for f in self.feeds.get(watcher.subject, ()) if f.next <= watcher.start]
-            feed = max(usable, key=lambda one: one.next, default=None)
+            feed = max(self.usable_feeds(watcher), key=lambda one: one.next, default=None)
             watcher.feed = feed = feed or WatchFeed(self, watcher.subject, watcher.start)
             feed.watchers[watcher] = None
             self.joined += 1
+
+    def usable_feeds(self, watcher: Recipient) -> list[WatchFeed]:
+        return [feed for feed in self.feeds.get(watcher.subject, ()) if feed.next <= watcher.start]
 
     def leave(self, watcher: Recipient) -> None:
         """Remove a watcher from its feed, if it has one. A feed ends with its last watcher."""
@@ -106,10 +103,8 @@ class Recipient:
     start: int
     wants_progress: bool
     feed: WatchFeed | None = None
-
-    @property
-    def weight(self) -> int:
-        return 1 + len(self.subject) // MAX_SUBJECT
+    memory: int = 0
+    """The bytes that it has in the memory budget."""
 
 
 class WatchFeed:
@@ -203,7 +198,8 @@ class WatchFeed:
         is_notice = not (events or asked_for) and before <= last + 1
         for watcher in list(self.watchers):
             owner = watcher.owner
-            if owner.call.backlog > BACKLOG + (len(owner.watchers) << 10):
+            is_behind = owner.call.backlog > BACKLOG + (len(owner.watchers) << 10)
+            if is_behind or not owner.call.has_room(len(encoded)):
                 hub.leave(watcher)
                 owner.waiting[watcher] = None
             elif events and watcher.start <= last:
@@ -226,7 +222,6 @@ class WatchCall:
         self.waiting: dict[Recipient, None] = {}
         self._hub = hub
         self._header = pb.ResponseHeader()
-        self._client = client_of(call)
         self._ids = count()
         self._last_event = 1
         if NEEDS_LEADER in metadata:
@@ -243,7 +238,7 @@ class WatchCall:
     def _remove(self, watcher: Recipient) -> None:
         self._hub.leave(watcher)
         self.waiting.pop(watcher, None)
-        self._hub.shares.release(self._client, watcher.weight)
+        self.call.release(watcher.memory)
 
     def resume(self) -> None:
         self._hub.join(*self.waiting)
@@ -285,9 +280,12 @@ class WatchCall:
         subject.prev_kv = create.prev_kv
         subject.filters.extend(one for one in _FILTERS if one in create.filters)
         watcher = Recipient(self, id, subject.SerializeToString(), start, create.progress_notify)
+        watcher.memory = WATCHER_MEMORY + len(watcher.subject)
+        if not self._hub.usable_feeds(watcher):
+            watcher.memory += FEED_MEMORY + 3 * len(watcher.subject)
         try:
-            self._hub.shares.take(self._client, watcher.weight)
-        except errors.RequestTooManyRequests as error:
+            self.call.retain(watcher.memory)
+        except errors.MemoryBudgetExhausted as error:
             self._reply(-1, created=True, canceled=True, cancel_reason=error.message)
             return
         self.watchers[id] = watcher

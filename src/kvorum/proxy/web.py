@@ -11,23 +11,27 @@ from kvorum.client.methods import RANGE
 from kvorum.common.errors import Code
 from kvorum.common.h2.core.status import RpcError
 from kvorum.common.h2.server import HttpHandler, HttpRequest, HttpResponse
+from kvorum.common.h2.server.budget import MemoryBudget
 from kvorum.common.h2.server.http import not_found, text_response
 from kvorum.common.instruments import Registry
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.telemetry import GrpcMetrics
+from kvorum.common.telemetry import GrpcMetrics, MemoryMetrics
 from kvorum.member.api.http.kit import PLAIN_TEXT, only_get
 from kvorum.member.api.http.metrics import CONTENT_TYPE, Exposition, process_registry
 from kvorum.member.api.http.profiling import profile_routes
 from kvorum.member.api.rpc.call_metrics import follow_methods
 from kvorum.member.peer.http_client import HttpClient
+from kvorum.member.server.upkeep.metrics import follow_budget
 from kvorum.proxy.service import Proxy
 
 _METRICS = ("Content-Type", CONTENT_TYPE)
 
 
-def http_handler(proxy: Proxy, client: HttpClient, *, pprof: bool) -> HttpHandler:
+def http_handler(
+    proxy: Proxy, client: HttpClient, budget: MemoryBudget, *, pprof: bool
+) -> HttpHandler:
     """Return the handler for all paths. ``client`` fetches the metrics of a member."""
-    exposition = Exposition([_registry(proxy), process_registry()])
+    exposition = Exposition([_registry(proxy, budget), process_registry()])
 
     async def health(request: HttpRequest) -> HttpResponse:
         try:
@@ -54,9 +58,10 @@ def http_handler(proxy: Proxy, client: HttpClient, *, pprof: bool) -> HttpHandle
     return lambda request: routes[request.path](request) if request.path in routes else not_found()
 
 
-def _registry(proxy: Proxy) -> Registry:
+def _registry(proxy: Proxy, budget: MemoryBudget) -> Registry:
     registry, cache, hub = Registry(), proxy.cache, proxy.watches
     follow_methods(GrpcMetrics(registry, extensive=False), proxy.methods)
+    follow_budget(MemoryMetrics(registry), budget)
     for kind, name, text, source in (
         ("gauge", "watchers_coalescing", "Merged watches.", lambda: hub.joined - hub.feed_count),
         ("counter", "events_coalescing", "Events of merged watches.", lambda: hub.merged_events),

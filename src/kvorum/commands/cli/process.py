@@ -16,6 +16,7 @@ import time
 from typing import Any, Final
 
 from kvorum.common import log
+from kvorum.common.process import dedicate
 
 SWITCH_INTERVAL: Final = 0.0005
 """How long a thread waits for the interpreter, in seconds, before it asks the event loop's thread
@@ -27,10 +28,11 @@ and the loop was 7% slower. Where the kernel syncs the log, a longer interval ha
 DEATH_SECONDS: Final = 10.0
 """How long a signal may take to stop the process, in seconds."""
 
-GC_THRESHOLD: Final = (20_000, 20, 50)
+GC_THRESHOLD: Final = (20_000, 3, 300)
 """By default, Python searches for reference cycles after every 700 new objects. The objects of a
 request live for one iteration of the loop and form no cycles, so this search would find nothing,
-and take 4% of the write path."""
+and take 4% of the write path. The second number limits how many objects survive until they are
+searched together, which takes 4 ms for 20,000 of them."""
 
 KEPT_MEMORY: Final = 16 * 1024 * 1024
 """How many bytes of freed memory the C library keeps for reuse. The default is 128 KiB. With it,
@@ -86,6 +88,7 @@ def prepare() -> None:
     sys.setswitchinterval(SWITCH_INTERVAL)
     raise_file_limit()
     keep_freed_memory()
+    dedicate()
     catch_stray_errors()
     gc.set_threshold(*GC_THRESHOLD)
     # Exclude everything that is imported now from later collections, because it stays.

@@ -22,10 +22,12 @@ from kvorum.commands.tools.options import BOOL, DURATION, INT, STRING, STRINGS, 
 from kvorum.commands.tools.options import Invocation as Flags
 from kvorum.common import log
 from kvorum.common.config import ServerConfig
+from kvorum.common.config.check import check_memory_budget
 from kvorum.common.config.check_tls import check_tls
 from kvorum.common.h2.client.channel import Channel
 from kvorum.common.h2.core.limits import Limits
 from kvorum.common.h2.server import GrpcServer
+from kvorum.common.h2.server.budget import MemoryBudget
 from kvorum.common.net.credentials import Credentials
 from kvorum.common.net.dialer import Dialer
 from kvorum.common.net.tls.rules import Rules
@@ -77,6 +79,7 @@ _PROXY: Final = (
     Flag("tls-max-version", STRING, "highest TLS version for clients"),
     Flag("max-send-bytes", INT, "largest request to send to a member", 1572864),
     Flag("max-recv-bytes", INT, "largest response to accept from a member", 2**31 - 1),
+    Flag("memory-budget-bytes", INT, "memory for calls and watches in progress; 0 for 256 MiB"),
     Flag("max-concurrent-streams", UINT, "most calls at once per client connection", 2**32 - 1),
     Flag("dial-keepalive-time", DURATION, "how often to ping a silent member; 0 for never"),
     Flag("dial-keepalive-timeout", DURATION, "how long to wait for the member's reply", 20.0),
@@ -98,7 +101,7 @@ _MIN_PING_SECONDS: Final = 10.0
 """gRPC, and so etcd's proxy, pings no more often, whatever the flag says."""
 _LIKE_A_MEMBER: Final = """cert-file key-file trusted-ca-file auto-tls self-signed-cert-validity
 data-dir tls-min-version tls-max-version max-concurrent-streams grpc-keepalive-interval
-grpc-keepalive-timeout grpc-keepalive-min-time"""
+grpc-keepalive-timeout grpc-keepalive-min-time memory-budget-bytes"""
 
 lg = log.get_logger()
 
@@ -163,13 +166,14 @@ async def grpc_proxy(flags: Flags) -> None:
     upstream = Upstream(list(members), connect, flags["max-send-bytes"])
     options = Options(*(flags[name.replace("_", "-")] for name in Options._fields))
     proxy = Proxy(upstream, options, _resolver_password(flags))
-    web = partial(http_handler, proxy, HttpClient(Dialer(dialing)))
+    budget = MemoryBudget(config.memory_budget)
+    web = partial(http_handler, proxy, HttpClient(Dialer(dialing)), budget)
     listeners = Listeners(reuse_port=False)
     serve = partial(listeners.serve, acceptor=Security(config).clients)
     bound = _listen(config.listen_client_urls[0], members)
-    server = GrpcServer(proxy.methods, web(pprof=flags["enable-pprof"]), client_limits(config))
-    await serve(bound, server)
-    await serve(listeners.bind(config.listen_metrics_urls), GrpcServer({}, web(pprof=False)))
+    server = partial(GrpcServer, limits=client_limits(config), budget=budget)
+    await serve(bound, server(proxy.methods, web(pprof=flags["enable-pprof"])))
+    await serve(listeners.bind(config.listen_metrics_urls), server({}, web(pprof=False)))
     chores = [follow_files([dialing])] if dialing else []
     if flags["resolver-prefix"]:
         chores.append(proxy.resolver.register(flags["resolver-ttl"]))
@@ -198,6 +202,7 @@ def _settings(flags: Flags) -> ServerConfig:
         max_request_bytes=max(7 << 19, flags["max-send-bytes"]),  # gRPC's limit of 4 MiB
     )
     check_tls(config)
+    check_memory_budget(config)
     return config
 
 

@@ -170,6 +170,15 @@ def _backups(config: ServerConfig) -> None:
             raise ConfigError(f"{flag} has no effect without --backup-to")
 
 
+def check_memory_budget(config: ServerConfig) -> None:
+    """Raise ConfigError if the largest request does not fit into the budget."""
+    if config.memory_budget < config.min_memory_budget:
+        raise ConfigError(
+            f"--memory-budget-bytes must be at least {config.min_memory_budget}, so that the"
+            " largest request fits"
+        )
+
+
 def _tracing(config: ServerConfig) -> None:
     rate = config.distributed_tracing_sampling_rate
     if config.enable_distributed_tracing and not 0 <= rate <= 1_000_000:
@@ -219,6 +228,7 @@ _RULES: Final[tuple[Callable[[ServerConfig], None], ...]] = (
     _advertise_given,
     _compaction,
     _backups,
+    check_memory_budget,
     _tracing,
     _gates,
     check_tls,

@@ -39,6 +39,7 @@ class Settings(TypedDict, total=False):
     backend_batch_limit: int
     max_txn_ops: int
     max_request_bytes: int
+    memory_budget_bytes: int
     max_concurrent_streams: int
     grpc_keepalive_min_time: float
     grpc_keepalive_interval: float

@@ -99,6 +99,13 @@ class MemberSettings:
         "512 KiB higher. Values above 10 MiB cause a warning.",
         kind=UINT,
     )
+    memory_budget_bytes: int = setting(
+        0,
+        "Memory for all requests, responses and watches in progress, in bytes. It must be at least "
+        "64 times the limit for a gRPC message. Kvorum only.",
+        kind=UINT,
+        effective="256 MiB, or that minimum",
+    )
     max_concurrent_streams: int = setting(
         4294967295,
         "Maximum number of concurrent HTTP/2 streams on a client connection.",

@@ -21,6 +21,10 @@ from kvorum.common.config.spec import Setting, section, setting, settings_of
 from kvorum.common.net import urls
 from kvorum.common.net.urls import URL
 
+GRPC_OVERHEAD: Final = 512 * 1024
+"""Bytes by which a gRPC message may exceed ``--max-request-bytes``, as in etcd."""
+DEFAULT_MEMORY_BUDGET: Final = 256 << 20
+"""With this many bytes, a member fits into a container of 512 MB."""
 REQUEST_BASE: Final = 5.0
 """How long a request may take, in seconds, excluding elections."""
 
@@ -75,6 +79,21 @@ class ServerConfig(
     def request_timeout(self) -> float:
         """The timeout for requests, in seconds. It allows time for two elections."""
         return REQUEST_BASE + 2 * self.election_ticks * self.tick
+
+    @property
+    def max_message_bytes(self) -> int:
+        """The maximum size of a request message, for all interfaces."""
+        return self.max_request_bytes + GRPC_OVERHEAD
+
+    @property
+    def min_memory_budget(self) -> int:
+        """The smallest memory budget in bytes. It has room for the largest request in JSON."""
+        return 64 * self.max_message_bytes
+
+    @property
+    def memory_budget(self) -> int:
+        """The memory for requests and responses in progress, in bytes."""
+        return self.memory_budget_bytes or max(DEFAULT_MEMORY_BUDGET, self.min_memory_budget)
 
     @property
     def member_dir(self) -> str:

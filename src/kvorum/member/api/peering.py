@@ -12,7 +12,6 @@ from kvorum.common.log import get_logger
 from kvorum.common.net.urls import strings
 from kvorum.common.telemetry import Telemetry
 from kvorum.member.api.listeners import Bound, Listeners
-from kvorum.member.api.sizes import largest_message
 from kvorum.member.peer.context import Timing
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.peer.interface import Host, Transport
@@ -70,7 +69,7 @@ class Peering:
             http_idle_timeout=self._config.raft_read_timeout,
             write_stall_timeout=self._config.raft_write_timeout,
             # A message can contain a single entry as large as the largest request of a client.
-            max_http_body=max(PEER_LIMITS.max_http_body, 2 * largest_message(self._config)),
+            max_http_body=max(PEER_LIMITS.max_http_body, 2 * self._config.max_message_bytes),
         )
         grpc = GrpcServer(
             {},  # etcd members use plain HTTP with each other
@@ -79,6 +78,8 @@ class Peering:
             report=counted(self._telemetry.server.serving_failures),
             wants_body_stream=wants_body_stream,
             takes_upgrade=takes_upgrade,
+            budget=server.budget,
+            serves_peers=True,
         )
         self._service.serve_by(grpc)
         await listeners.serve(bound, grpc, acceptor=acceptor)

@@ -6,21 +6,15 @@ from typing import Final
 
 from kvorum.common.config import ServerConfig
 from kvorum.common.h2.core.limits import Limits
-from kvorum.member.server.assembly import GRPC_OVERHEAD
 
 _JSON_GROWTH: Final = 8
 """JSON is at most this many times as long as the encoded message, not counting whitespace. Base64
 turns three bytes into four characters, and each of these may be written as an escape of six."""
 
 
-def largest_message(config: ServerConfig) -> int:
-    """Return the maximum size of a request message in bytes, for all interfaces."""
-    return config.max_request_bytes + GRPC_OVERHEAD
-
-
 def largest_json(config: ServerConfig) -> int:
     """Return the maximum size of a request's JSON in bytes, over plain HTTP and WebSocket."""
-    return _JSON_GROWTH * largest_message(config)
+    return _JSON_GROWTH * config.max_message_bytes
 
 
 def client_limits(config: ServerConfig) -> Limits:
@@ -28,11 +22,10 @@ def client_limits(config: ServerConfig) -> Limits:
     body = largest_json(config)
     defaults = Limits()
     return Limits(
-        max_receive_message=largest_message(config),
+        max_receive_message=config.max_message_bytes,
         max_http_body=body,
         # At least one request of maximum size must fit, whatever the flag's value.
         max_receive_backlog=max(defaults.max_receive_backlog, body),
-        max_held_together=max(defaults.max_held_together, 2 * body),
         max_concurrent_streams=config.max_concurrent_streams,
         keepalive_interval=config.grpc_keepalive_interval,
         keepalive_timeout=config.grpc_keepalive_timeout,

@@ -20,8 +20,11 @@ from kvorum.common.h2.server.http import (
     ResponseWriter,
     method_not_allowed,
     not_found,
+    refuse_size,
     text_response,
 )
+from kvorum.common.pb import raftpb
+from kvorum.common.pb.fields import count_fields, layout_of
 from kvorum.common.types import MemberID
 from kvorum.member.backend.image import FORMAT
 from kvorum.member.peer import handshake, reverse
@@ -38,7 +41,7 @@ from kvorum.member.raft.types import LOCAL_MSGS, MsgType
 
 PEER_LIMITS: Final = Limits(
     # For a single posted message. Snapshots arrive as streams, and do not have this limit.
-    max_http_body=64 * 1024 * 1024,
+    max_http_body=32 * 1024 * 1024,
     header_timeout=5.0,
     http_idle_timeout=5.0,
     write_stall_timeout=5.0,
@@ -48,6 +51,12 @@ PEER_LIMITS: Final = Limits(
 )
 """For the peer listener. Like etcd, it closes connections that are idle for 5 s."""
 
+MAX_FIELDS: Final = 200_000
+"""Maximum number of fields in a posted message. A megabyte of small entries has half as many."""
+MAX_OTHER_BODY: Final = 1 << 20
+"""Maximum bytes in the body of a request that is neither a Raft message nor a snapshot. Such
+bodies are JSON or protobuf, which grow many times larger when they are parsed."""
+
 _PIPELINE: Final = "/raft"
 _STREAMS: Final = "/raft/stream/"
 _SNAPSHOT: Final = "/raft/snapshot"
@@ -56,6 +65,10 @@ _PROBING: Final = "/raft/probing"
 _BROWSER_HEADERS: Final = frozenset(("origin", "referer", "accept-language", "sec-fetch-mode"))
 """Browsers send at least one of these, whatever a page does, and members send none. Otherwise, a
 page could use DNS rebinding to propose entries, or to read those that a leader sends."""
+
+
+def _has_too_many_fields(message: bytes) -> bool:
+    return count_fields(layout_of(raftpb.Message.DESCRIPTOR), message, MAX_FIELDS) > MAX_FIELDS
 
 
 def wants_body_stream(request: HttpRequest) -> bool:
@@ -102,6 +115,8 @@ class PeerService:
         """Handle any request on the peer port."""
         if any(name in _BROWSER_HEADERS for name, _ in request.headers):
             return text_response(403, "the peer port is for other members, not for browsers")
+        if len(request.body) > MAX_OTHER_BODY and request.path not in (_PIPELINE, *_UPLOADS):
+            return refuse_size(request)
         handler = self._routes.get(request.path) or self._above(request.path)
         return not_found() if handler is None else handler(request)
 
@@ -167,6 +182,8 @@ class PeerService:
         """Pass the posted message to the host."""
         ctx = self._ctx
         try:
+            if len(request.body) > MAX_FIELDS and _has_too_many_fields(request.body):
+                raise DecodeError("too many fields")
             message = decode_message(request.body)
         except DecodeError as error:
             ctx.metrics.received_failures.with_labels(request.peer).value += 1

@@ -101,8 +101,7 @@ is about 4,000 small entries, which take 20 ms."""
 MAX_INFLIGHT_BYTES: Final = 4 * 1024 * 1024
 """Maximum size of the log entries sent to one follower but not yet acknowledged, in bytes. Sending
 more would not make a slow follower faster: the entries would only wait in its queues."""
-GRPC_OVERHEAD: Final = 512 * 1024
-"""Bytes by which a gRPC message may exceed ``--max-request-bytes``, as in etcd."""
+
 
 lg = get_logger()
 
@@ -189,7 +188,8 @@ def make_state(given: Surroundings, wake_watches: Callable[[], None]) -> MemberS
     # at the same time.
     header = HeaderWriter(cluster.id, cluster.local)
     limits = WatchLimits(
-        fragment_bytes=config.max_request_bytes + GRPC_OVERHEAD,
+        fragment_bytes=config.max_message_bytes,
+        revision_bytes=config.memory_budget // 4,
         progress_interval=config.watch_progress_notify_interval,
     )
     records = RecordRepairer(store, cluster, PeerClient(given.http, cluster.id))
@@ -378,7 +378,7 @@ def make_upkeep(
             failed=reactions.failed,
             # A member that is receiving the database will need the entries that follow it.
             holding=lambda: peers.source.holds_log,
-            stored=state.backend.size_in_use,
+            stored=lambda: min(state.backend.size_in_use(), config.memory_budget // 2),
             saved=metrics.snapshot_saved,
             commit_soon=state.backend.commit_soon,
         ),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -71,25 +70,3 @@ class Places:
                 place.set_result(None)
                 return
         self._free += 1
-
-
-class Shares:
-    """Divides ``total`` units of something that clients keep for as long as they like, such as
-    watches. A client may hold as many as are still free, so each one leaves some for the next."""
-
-    def __init__(self, total: int) -> None:
-        self._free = total
-        self._held: Counter[object] = Counter()
-
-    def take(self, client: object, units: int = 1) -> None:
-        """Raises errors.RequestTooManyRequests if the client has its share."""
-        if self._held[client] + units > self._free:
-            raise errors.RequestTooManyRequests
-        self._free -= units
-        self._held[client] += units
-
-    def release(self, client: object, units: int = 1) -> None:
-        self._free += units
-        self._held[client] -= units
-        if not self._held[client]:
-            del self._held[client]

@@ -30,10 +30,10 @@ from kvorum.member.server.tasks import Tasks
 from kvorum.member.server.upkeep.steps import LEAST
 from kvorum.member.wal.log import DiskTimes
 
-MAX_UNCOMMITTED: Final = 256 * 1024 * 1024
+MAX_UNCOMMITTED: Final = 32 << 20
 """Bytes that the backend may hold only in memory because its disk is slower than the log's. Above
-this, no more entries are applied until a commit has freed memory. The limit equals a few seconds of
-the heaviest load, and as much memory as waiting requests may use."""
+this, no more entries are applied until a commit has freed memory. They are in memory three times:
+in the backend, in the log, and in LMDB's transaction."""
 LEAVE_SECONDS: Final = 1.0
 """Seconds that a member keeps running after it has applied its own removal, as in etcd."""
 
@@ -186,6 +186,8 @@ class Reactions:
         subscribers."""
         # After each batch, because nothing else makes the backend and the index grow as fast.
         self._consensus.raft.crowded = self._is_crowded()
+        if self._state.backend.uncommitted > MAX_UNCOMMITTED // 2:
+            self._state.backend.commit_soon()
         self._state.quota.recheck()
         # The log in memory is truncated only after commits. Entries that write nothing to the
         # backend would never cause a commit, so the log would grow forever.

@@ -15,6 +15,7 @@ from kvorum.common import errors
 from kvorum.common.config import ServerConfig
 from kvorum.common.config.diskfacts import DiskFacts
 from kvorum.common.failures import counted
+from kvorum.common.h2.server.budget import MemoryBudget
 from kvorum.common.h2.server.http import HttpHandler
 from kvorum.common.telemetry import Telemetry
 from kvorum.common.types import MemberID
@@ -36,6 +37,7 @@ from kvorum.member.server.sidecar.requests import SidecarRequests
 from kvorum.member.server.snapshots.snapshotter import PURGE_INTERVAL
 from kvorum.member.server.tasks import Tasks
 from kvorum.member.server.upkeep.expiry import INTERVAL as EXPIRY_INTERVAL
+from kvorum.member.server.upkeep.metrics import follow_budget
 from kvorum.member.server.users.callers import INTERVAL as CALLERS_INTERVAL
 from kvorum.member.server.users.tokenkinds import LOOK_INTERVAL as KEYS_INTERVAL
 from kvorum.member.wal.errors import WALError, WriteFailed
@@ -85,6 +87,9 @@ class Server:
         self._published = asyncio.Event()
         self.failure: asyncio.Future[BaseException] = loop.create_future()
         self.tasks = Tasks(loop)
+        self.budget = MemoryBudget(config.memory_budget)
+        """The memory that all listeners share."""
+        follow_budget(telemetry.memory, self.budget)
         self.reactions = Reactions(
             self.tasks,
             self.failure,

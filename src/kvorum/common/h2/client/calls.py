@@ -11,7 +11,8 @@ from kvorum.common.h2.client.connection import ClientConnection
 from kvorum.common.h2.core.status import RpcError
 
 _UNREAD_MESSAGES: Final = 64
-"""Number of unread messages of a stream at which the server has to stop sending."""
+_UNREAD_BYTES: Final = 256 * 1024
+"""Number and size of a stream's unread messages at which the server has to stop sending."""
 _BACKLOG: Final = 256 * 1024
 """``send`` waits while more than this many bytes of its stream are unsent."""
 
@@ -57,11 +58,17 @@ class StreamCall:
     def __init__(self, conn: ClientConnection, block: bytes) -> None:
         self._loop = asyncio.get_running_loop()
         self._messages: deque[bytes] = deque()
+        self._unread_bytes = 0
         self._reader: asyncio.Future[None] | None = None
         self._writer: asyncio.Future[None] | None = None
         self._status: tuple[int, str] | None = None
         self.rpc = conn.start(block, self._on_message, self._on_done)
         self.rpc.on_writable = self._on_writable
+
+    @property
+    def buffered(self) -> int:
+        """The bytes of messages that ``recv`` has not returned yet."""
+        return self._unread_bytes + self.rpc.buffered
 
     async def send(self, message: bytes) -> None:
         """Send a message. If too much data is still unsent, wait until there is less. Raises
@@ -96,8 +103,12 @@ class StreamCall:
             finally:
                 self._reader = None
         message = self._messages.popleft()
+        self._unread_bytes -= len(message)
         # Resume at half of the limit, so that the server sends many messages between two pauses.
-        if len(self._messages) <= _UNREAD_MESSAGES // 2:
+        if (
+            len(self._messages) <= _UNREAD_MESSAGES // 2
+            and self._unread_bytes <= _UNREAD_BYTES // 2
+        ):
             self.rpc.resume_reading()
         return message
 
@@ -115,7 +126,8 @@ class StreamCall:
 
     def _on_message(self, message: bytes) -> None:
         self._messages.append(message)
-        if len(self._messages) >= _UNREAD_MESSAGES:
+        self._unread_bytes += len(message)
+        if len(self._messages) >= _UNREAD_MESSAGES or self._unread_bytes >= _UNREAD_BYTES:
             self.rpc.pause_reading()
         if self._reader is not None and not self._reader.done():
             self._reader.set_result(None)

@@ -83,6 +83,10 @@ class ResponseHead:
         self.message = decode_message(named.get(b"grpc-message", b""))
 
 
+def _ignore(*_: object) -> None:
+    pass
+
+
 class ClientCall(Stream):
     """A client call. Its owner receives ``on_message(bytes)`` for each message, and finally
     ``on_done(code, message)``, exactly once. If ``unprocessed`` is set by then, the server is
@@ -100,6 +104,8 @@ class ClientCall(Stream):
         self.on_message = on_message
         self.on_done = on_done
         self.on_writable: Callable[[], None] | None = None
+        self.on_data: Callable[[], None] | None = None
+        """Called when ``buffered`` may have grown."""
         self.slot: set[Any] | None = None
         self.unprocessed = False
         self._done = False
@@ -113,6 +119,11 @@ class ClientCall(Stream):
     @property
     def done(self) -> bool:
         return self._done
+
+    @property
+    def buffered(self) -> int:
+        """The bytes of messages that were not delivered. An incomplete one counts in full."""
+        return 0 if self._inbox is None else self._inbox.memory
 
     # --- sending --------------------------------------------------------------------------------
 
@@ -198,6 +209,8 @@ class ClientCall(Stream):
             text = "server closed the stream without sending trailers"
             self._ending = (Code.INTERNAL, text)
         self.deliver()
+        if self.on_data is not None and not self._done:
+            self.on_data()
 
     def deliver(self) -> None:
         """Deliver the complete messages, and after the last one, the status."""
@@ -258,7 +271,12 @@ class ClientCall(Stream):
         self._inbox = None
         if self.slot is not None:
             self.slot.discard(self)
-        self.on_done(code, message)
+        # The callbacks usually refer to this call, and a cycle would keep its messages in memory.
+        on_done = self.on_done
+        self.on_done = self.on_message = _ignore
+        self.on_data = None
+        on_done(code, message)
+        self.on_writable = None
 
 
 _KNOWN_RESETS: Final = frozenset(int(code) for code in ErrorCode)

@@ -7,6 +7,7 @@ few thousand slots, because longer timeouts use coarser ones. The caller provide
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Any, Final, Protocol
@@ -15,6 +16,7 @@ from kvorum.common.errors import Report
 
 _TICKS: Final = 200  # per second: calls expire at most 5 ms, or 1.6% of their timeout, late
 _FINE_BITS: Final = 7  # timeouts below 128 ticks have one slot per tick
+_CALLS_PER_STEP: Final = 256  # how many calls expire in one turn of the event loop
 
 
 class Expiring(Protocol):
@@ -86,6 +88,7 @@ class TimedDeadlines(Deadlines):
         self._loop = loop
         self._report = report
         self._timer: Any = None
+        self._late: deque[Expiring] = deque()
 
     def _arm(self, when: float) -> None:
         self.stop()
@@ -93,11 +96,15 @@ class TimedDeadlines(Deadlines):
 
     def _ring(self) -> None:
         self._timer = None
-        for call in self.expire(self._loop.time()):
+        now, late = self._loop.time(), self._late
+        late.extend(self.expire(now))
+        for _ in range(min(len(late), _CALLS_PER_STEP)):
             try:
-                call.expire()
+                late.popleft().expire()
             except Exception as error:
                 self._report("an expired call", error)
+        if late:
+            self._arm(now)
         due = self.next_due
         if due is not None and self._timer is None:
             self._arm(due)

@@ -201,6 +201,10 @@ class Endpoint(TimeLimits):
         self.behind = False
         self.out.clear()
         self.ready.clear()
+        self._partial = b""
+        self._reset_streams()
+
+    def _reset_streams(self) -> None:
         # Copied and cleared first, because handlers that are notified may respond or start other
         # calls.
         streams = list(self.streams.values())

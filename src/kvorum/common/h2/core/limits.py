@@ -69,22 +69,14 @@ class Limits:
     rest of its input waits for a later turn, and nothing more is read from its socket. At least one
     call runs each time."""
 
-    max_held_together: int = 268_435_456
-    """Maximum bytes of all connections' requests in memory. Beyond this, the connections that have
-    not completed a request for the longest time are closed."""
-
     max_under_way: int = 8_388_608
     """Maximum size of a connection's unanswered unary calls. Each counts as the size of its request
     plus ``CALL_COST``. Beyond this, the connection's input waits. This is enough for 1,000 small
     requests, and even under full load, a batch of the log does not contain more."""
 
-    max_under_way_together: int = 134_217_728
-    """Maximum size of the unanswered unary calls of all connections together. Beyond this, each
-    connection is limited to ``small_share``. So the queues behind this layer, which hold 100,000
-    requests and 256 MiB, are never full for clients that send little."""
-
     small_share: int = 81_920
-    """The size of unanswered calls that every connection may always have: ten small requests."""
+    """The size of unanswered calls that a connection may have while the server's memory budget is
+    congested: ten small requests."""
 
     # --- sending --------------------------------------------------------------------------------
     send_burst: int = 1_048_576
@@ -191,8 +183,7 @@ class Limits:
 
 
 STREAM_CEILING: Final = 100_000
-"""Maximum number of open calls per connection, whatever the configuration: about 100 MB of call
-objects."""
+"""Maximum number of open calls per connection, whatever the configuration."""
 
 CALL_COST: Final = 8 * KIB
 """The memory that an open call uses in addition to the bytes of its request, for

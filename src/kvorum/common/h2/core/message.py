@@ -23,9 +23,14 @@ to its data, which ``held`` does not count. Otherwise, a message in frames of on
 forty times its size."""
 
 
+def message_prefix(size: int) -> bytes:
+    """Return the prefix of an uncompressed message of this size."""
+    return b"\0" + size.to_bytes(4, "big")
+
+
 def frame_message(message: bytes) -> bytes:
     """Return the message with its prefix, uncompressed."""
-    return b"\0" + len(message).to_bytes(4, "big") + message
+    return message_prefix(len(message)) + message
 
 
 class Inbox:
@@ -44,6 +49,11 @@ class Inbox:
         self._need = PREFIX_SIZE  # size of the next message with its prefix, as far as known
         self._limit = limit
         self._gzip = gzip
+
+    @property
+    def memory(self) -> int:
+        """The bytes that are held, or that will be once the next message is complete."""
+        return max(self.held, self._need)
 
     def feed(self, data: bytes) -> None:
         if data:

@@ -17,6 +17,13 @@ _pack_prefix: Final = Struct(">BI").pack
 _pack_message: Final = Struct(
     ">IBIBI"
 ).pack  # the header of a DATA frame and the prefix of a message
+_PIECE_OVERHEAD: Final = 48  # the bytes of a Python object in a queue, without its data
+
+
+def _memory_of(piece: bytes | memoryview) -> int:
+    whole = piece.obj if isinstance(piece, memoryview) else piece
+    assert isinstance(whole, bytes)
+    return len(whole) + _PIECE_OVERHEAD
 
 
 class Stream:
@@ -39,6 +46,8 @@ class Stream:
     expected: int | None
     # Set for a unary call that has received only its headers. The server's fast path checks this.
     awaits_message: bool
+    # Bytes of a server's memory budget that this stream keeps until it is closed.
+    retained: int
     # Bytes that were read from the stream, but not yet returned to the peer's window.
     _owed: int
     # Whether the owner has paused reading, and the number of bytes that have arrived since.
@@ -57,6 +66,7 @@ class Stream:
         self.recv_left = conn.limits.stream_window
         self.expected = None
         self.awaits_message = False
+        self.retained = 0
         self._owed = 0
         self._paused = False
         self._uncredited = 0
@@ -124,11 +134,6 @@ class Stream:
             return
         self._enqueue(_pack_prefix(0, length), message)
 
-    def write_parts(self, parts: list[bytes]) -> None:
-        """Send a large message in the same way as ``write_message``, from parts that are never
-        joined."""
-        self._enqueue(_pack_prefix(0, sum(map(len, parts))), *parts)
-
     def finish_with(self, tail: bytes) -> None:
         """End this side of the stream. Once the backlog is sent, send ``tail``, which consists of
         complete frames with END_STREAM or RST_STREAM, and forget the stream."""
@@ -147,6 +152,7 @@ class Stream:
                 self._queue.append(piece)
                 self.backlog += len(piece)
                 conn.backlog += len(piece)
+                conn.backlog_memory += len(piece) + _PIECE_OVERHEAD
         self.list_ready()
         conn.check_backlog(alone)
 
@@ -192,6 +198,8 @@ class Stream:
                 view = memoryview(first)
                 queue.appendleft(view[size:])
                 first = view[:size]
+            else:
+                self.conn.backlog_memory -= _memory_of(first)
             out.append(first)
             size -= len(first)
 
@@ -209,6 +217,7 @@ class Stream:
             conn = self.conn
             assert conn.backlog >= self.backlog, (conn.backlog, self.backlog)
             conn.backlog -= self.backlog
+            conn.backlog_memory -= sum(map(_memory_of, self._queue or ()))
             self.backlog = 0
             conn.ready.pop(self, None)
         self._queue = None

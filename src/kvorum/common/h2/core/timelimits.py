@@ -23,6 +23,8 @@ class TimeLimits:
         self.next_check = _NEVER
         # The sum of all streams' backlogs, in bytes.
         self.backlog = 0
+        # The memory that they use. A piece counts in full until its last byte is sent.
+        self.backlog_memory = 0
         # Since when a large backlog has not shrunk, and the value of ``data_sent`` at that time.
         self._unread_since: float | None = None
         self._unread_mark = 0

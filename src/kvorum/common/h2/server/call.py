@@ -7,7 +7,7 @@ from collections.abc import Callable
 from struct import Struct
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.common.errors import Code
+from kvorum.common.errors import Code, MemoryBudgetExhausted
 from kvorum.common.h2.core.frames import (
     END_HEADERS,
     END_STREAM,
@@ -17,9 +17,10 @@ from kvorum.common.h2.core.frames import (
     rst_stream,
 )
 from kvorum.common.h2.core.hpack import encode
-from kvorum.common.h2.core.message import Inbox
+from kvorum.common.h2.core.message import Inbox, message_prefix
 from kvorum.common.h2.core.status import RpcError, encode_message
 from kvorum.common.h2.core.stream import Stream
+from kvorum.common.h2.server.budget import Account
 from kvorum.common.h2.server.heads import RequestHead, refusal_block
 from kvorum.common.h2.server.method import Method
 from kvorum.common.types import ANONYMOUS, Certificate
@@ -47,6 +48,13 @@ _CARDINALITY: Final = "cardinality violation: "
 MAX_ASKED: Final = 1024
 """Maximum bytes to keep of a sampled call's first message, which is enough to see the keys in
 it."""
+
+MAX_BACKLOG: Final = 1 << 20
+"""Unsent bytes of a stream at which it is no longer `Call.writable`. This is enough for a burst."""
+CALL_MEMORY: Final = 4096
+"""The bytes that a running call needs, in addition to its request."""
+REQUEST_COPIES: Final = 3
+"""How often a request is in memory: as received, parsed, and in its entry for the log."""
 
 _STATUS_CACHE: Final = 256
 _STATUS_SIZE: Final = 512  # longer messages are not cached
@@ -82,7 +90,7 @@ class Call(Stream):
     received, so the connection is closed.
 
     The handler of a streaming method sets callbacks: ``on_message(bytes)``, ``on_end()`` when the
-    client has sent its last message, and ``on_writable()`` when the backlog has become small.
+    client has sent its last message, and ``on_writable()`` when ``writable`` may be true again.
     ``on_cancel()`` is called, also for unary calls, when the client has cancelled the call or
     disconnected, or when the deadline has passed.
 
@@ -95,10 +103,12 @@ class Call(Stream):
         # every request.
         self.conn = conn
         self._server = conn
+        self.account: Account = conn.account
         self.sid = sid
         self.peer_done = False
         self.expected = head.content_length
         self.awaits_message = True
+        self.retained = 0
         self.recv_left = conn.limits.stream_window
         self.delta = 0
         self.backlog = 0
@@ -114,6 +124,12 @@ class Call(Stream):
         self._request: bytes | None = None
         # What the call adds to the connection's ``under_way``.
         self.cost = 0
+        # The request's bytes in the memory budget: while it runs, and after ``retain_request``.
+        self._reserved = 0
+        self._settled = 0
+        # Set once the call is canceled: see ``MemoryBudget.cancel``.
+        self._token: object = None
+        self._waits_for_room = False
         self.method = method
         self.principal = ANONYMOUS
         self.slot: set[Any] | None = None
@@ -144,6 +160,12 @@ class Call(Stream):
     def done(self) -> bool:
         """Whether the call has ended: completed, failed or cancelled."""
         return self._done
+
+    @property
+    def is_disconnected(self) -> bool:
+        """Whether the connection has closed. If it had many calls, this one may not be ``done`` for
+        a few more turns of the event loop."""
+        return self._server.closed
 
     @property
     def peer(self) -> str:
@@ -182,6 +204,7 @@ class Call(Stream):
             or self._head_sent
             or self._inbox is not None
             or not self.peer_done
+            or self.retained
         ):
             return False
         self._done = True
@@ -193,8 +216,7 @@ class Call(Stream):
         method.sent += 1
         if self.slot is not None:
             self.slot.discard(self)
-        conn.under_way -= self.cost
-        conn.service.under_way -= self.cost
+        self._release_request()
         conn.out += (
             _pack_head(_HEAD_WORD, END_HEADERS, sid, _HEAD_BLOCK, framed << 8, 0, sid, 0, size),
             message,
@@ -206,24 +228,43 @@ class Call(Stream):
 
     @property
     def takes_parts(self) -> bool:
-        """Whether the call supports ``reply_parts``. Calls whose complete response is examined
-        afterwards do not."""
+        """Whether the call supports ``begin_message``."""
         return True
 
-    def reply_parts(self, parts: list[bytes]) -> None:
-        """Respond like ``reply``, with a large message that consists of parts. They are not joined,
-        so that the memory of each part is freed once it is sent, and not everything is copied in
-        one turn of the event loop."""
-        if self._done:
-            return
-        try:
+    def begin_message(self, size: int) -> None:
+        """Start a message of ``size`` bytes that is never in memory as a whole. Pass its content to
+        ``send_part``, and then end the call."""
+        if not self._done:
             self.start()
             self.method.sent += 1
-            self.write_parts(parts)
+            self.send_part(message_prefix(size))
+
+    def send_part(self, part: bytes) -> None:
+        if self._done or not part:
+            return
+        try:
+            self.write(part)
         except Exception as error:
             self._server.broken(self, error)
-        else:
-            self.finish()
+
+    def writable(self, size: int) -> bool:
+        """Whether to send ``size`` more bytes now. If not, because the client is behind or the
+        memory budget has no room, ``on_writable`` will be called."""
+        return self.backlog < MAX_BACKLOG and self.has_room(size)
+
+    def has_room(self, size: int) -> bool:
+        """Like ``writable``, however far the client is behind."""
+        if self._waits_for_room or self._done:
+            return False
+        if self.account.has_room(size):
+            return True
+        self._waits_for_room = True
+        self.account.wait(size, self._room_made)
+        return False
+
+    def _room_made(self) -> None:
+        self._waits_for_room = False
+        self.drained()
 
     def start(self) -> None:
         """Send the response headers now. Otherwise, they are sent with the first message."""
@@ -234,8 +275,8 @@ class Call(Stream):
         conn.send(headers(self.sid, _HEAD_BLOCK, end_stream=False, max_frame=conn.peer_frame))
 
     def send(self, message: bytes) -> None:
-        """Send one message of a stream. Check ``backlog`` before sending a lot of data: if it
-        exceeds ``Limits.max_send_backlog``, the connection is closed."""
+        """Send one message of a stream. Check ``writable`` before sending a lot of data:
+        if the memory budget is exceeded, connections are closed."""
         if self._done:
             return
         try:
@@ -289,8 +330,52 @@ class Call(Stream):
         self.method.handled[code if 0 <= code < 17 else 2] += 1  # 2: UNKNOWN
         if self.slot is not None:
             self.slot.discard(self)
-        self.settle()
+        self._release_request()
         self._drop_inbox()
+        if self._waits_for_room:
+            self.account.cancel_wait(self._room_made)
+        # These usually refer to this call, and a cycle would keep its request in memory.
+        self.on_message = self.on_end = self.on_writable = None
+
+    # --- memory ---------------------------------------------------------------------------------
+
+    def reserve_for(self, message: bytes) -> None:
+        """Reserve the memory for running a request. Raises MemoryBudgetExhausted."""
+        self.reserve(CALL_MEMORY + REQUEST_COPIES * len(message))
+
+    def reserve(self, size: int) -> None:
+        """Reserve ``size`` bytes until the request has run. Raises MemoryBudgetExhausted."""
+        if self._done:
+            return
+        budget = self.account.budget
+        if not budget.reserve(size):
+            raise MemoryBudgetExhausted
+        if size and not self._reserved:
+            budget.calls += 1
+        self._reserved += size
+
+    def retain(self, size: int) -> None:
+        """Keep ``size`` bytes until ``release`` or the call's end, which is up to the client.
+        Raises MemoryBudgetExhausted."""
+        if self._done:
+            return
+        if not self.account.retain(size):
+            raise MemoryBudgetExhausted
+        self.retained += size
+
+    def add_memory(self, size: int) -> None:
+        """Count ``size`` more bytes for a call that was accepted, in the same way as its request.
+        Raises MemoryBudgetExhausted."""
+        if self._reserved:
+            self.reserve(size)
+        elif not self._done:
+            self.account.add_retained(size)
+            self.retained += size
+
+    def release(self, size: int) -> None:
+        size = min(size, self.retained)  # 0 once the call has ended
+        self.retained -= size
+        self.account.release(size)
 
     def charge(self, size: int) -> None:
         """Count this unary call as ``size`` bytes larger, because it takes long to execute. Its
@@ -299,41 +384,83 @@ class Call(Stream):
             size = min(size, self._server.limits.max_under_way)
             self.cost += size
             self._server.under_way += size
-            self._server.service.under_way += size
 
-    def settle(self) -> None:
-        """Exclude this call from the total size of unanswered ones, above which the connection's
-        input waits (``Limits.max_under_way``). This happens when the call ends. Handlers that wait
-        for other clients, such as Lock, do it immediately, because their client may have to make
-        another call, such as Unlock, before this one can end."""
-        cost, self.cost = self.cost, 0
-        if cost:
-            self._server.under_way -= cost
-            self._server.service.under_way -= cost
+    def retain_request(self, *, may_refuse: bool = True) -> None:
+        """Count the request as retained instead of running, because it joins a queue in which it
+        may wait for long. Other clients' requests then do not have to wait for its memory. Raises
+        MemoryBudgetExhausted, but only if it ``may_refuse``."""
+        size = self._reserved
+        if may_refuse:
+            self.retain(size)
+        else:
+            self.account.add_retained(size)
+            self.retained += size
+        self._settled += size
+        self._release_reserved()
+
+    def settle(self, *, may_refuse: bool = True) -> None:
+        """Like ``retain_request``, and exclude this call from those for which the connection's
+        input waits (``Limits.max_under_way``). Handlers that wait for other clients, such as Lock,
+        do this, because their client may have to make another call, such as Unlock, before this one
+        can end. So must calls that wait for their client's flow-control window."""
+        self.retain_request(may_refuse=may_refuse)
+        if self.cost:
+            self._release_request()
+            if self._server.asleep:
+                self._server.wake()  # so that its input continues
+
+    def _release_reserved(self) -> None:
+        if self._reserved:
+            budget = self.account.budget
+            budget.requests -= self._reserved
+            budget.calls -= 1
+            self._reserved = 0
+
+    def _release_request(self) -> None:
+        self._release_reserved()
+        if self.cost:
+            self._server.under_way -= self.cost
+            self._server.running -= 1
+            self.cost = 0
+
+    def _keep_request(self) -> None:
+        """Keep counting the request of a call that is being canceled, until the call is freed."""
+        budget, size = self.account.budget, self._reserved + self._settled
+        if size:
+            budget.requests += size
+            self._token = budget.cancel(size)
 
     def _drop_inbox(self) -> None:
         if self._inbox is not None:
             self._server.recv_backlog -= self._inbox.held
             self._inbox = None
+        self._take_request()
+
+    def _take_request(self) -> bytes | None:
+        """Remove and return the message of a unary call that has not run yet."""
+        request, self._request = self._request, None
+        if request is not None:
+            self._server.recv_backlog -= len(request)
+        return request
 
     def expire(self) -> None:
         """End the call because its deadline has passed. The client receives the status, and the
         handler is notified."""
         if self._done:
             return
+        self._keep_request()
         self.fail(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
         self._cancelled()
 
     def reset(self, code: int) -> None:
         if self._done:
             return
+        self._keep_request()
         self._record_end(Code.CANCELLED)
         self._cancelled()
 
     def _cancelled(self) -> None:
-        # The callbacks usually refer to this call, and a cycle would keep its request in memory.
         on_cancel, self.on_cancel = self.on_cancel, None
-        self.on_message = self.on_end = self.on_writable = None
         if on_cancel is not None:
             self._tell(on_cancel)
 
@@ -411,7 +538,9 @@ class Call(Stream):
         elif self._request is not None:
             raise RpcError(Code.INTERNAL, _CARDINALITY + "received multiple request messages")
         else:
+            # It waits for the end of the stream, and may be far larger than its compressed form.
             self._request = message
+            self._server.recv_backlog += len(message)
 
     def _ended(self, inbox: Inbox) -> None:
         """Run the unary handler, or notify the streaming one, because the request is complete."""
@@ -421,13 +550,11 @@ class Call(Stream):
         if self.method.streaming:
             if self.on_end is not None:
                 self._tell(self.on_end)
-        elif self._request is None:
+            return
+        request = self._take_request()
+        if request is None:
             raise RpcError(Code.INTERNAL, _CARDINALITY + "received no request message")
-        else:
-            # Release the request, so that it does not stay in memory while the response is
-            # prepared.
-            request, self._request = self._request, None
-            self._server.run_unary(self, request)
+        self._server.run_unary(self, request)
 
 
 class ObservedCall(Call):
@@ -436,7 +563,7 @@ class ObservedCall(Call):
 
     ``messages`` were received, with a total of ``received`` bytes. ``asked`` is the start of the
     first message. ``sent`` is the size of the responses in bytes, and ``answer`` is the response
-    message of a unary call.
+    message of a unary call, unless it was sent in parts.
     """
 
     def __init__(self, conn: ServerConnection, sid: int, head: RequestHead, method: Method) -> None:
@@ -471,14 +598,10 @@ class ObservedCall(Call):
         self._tell_observers()
         return True
 
-    @property
-    def takes_parts(self) -> bool:
-        return self.method.watch is None  # otherwise, ``answer`` must be one piece
-
-    def reply_parts(self, parts: list[bytes]) -> None:
+    def begin_message(self, size: int) -> None:
         if not self._done:
-            self.sent += sum(map(len, parts))
-        super().reply_parts(parts)
+            self.sent += size
+        super().begin_message(size)
 
     def send(self, message: bytes) -> None:
         if not self._done:
@@ -490,7 +613,11 @@ class ObservedCall(Call):
         self._tell_observers()
 
     def _tell_observers(self) -> None:
-        if self._tell_end is not None:
-            self._tell(self._tell_end)
-        if self._tell_sample is not None:
-            self._tell(self._tell_sample, self)
+        # The functions refer to this call, and a cycle would keep it in memory.
+        tell_end, self._tell_end = self._tell_end, None
+        tell_sample, self._tell_sample = self._tell_sample, None
+        if tell_end is not None:
+            self._tell(tell_end)
+        if tell_sample is not None:
+            self._tell(tell_sample, self)
+        self.answer = b""

@@ -10,10 +10,11 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
+from functools import partial
 from struct import Struct
 from typing import Final, cast
 
-from kvorum.common.errors import Code, EtcdError
+from kvorum.common.errors import Code, EtcdError, MemoryBudgetExhausted
 from kvorum.common.h2.core import frames
 from kvorum.common.h2.core.endpoint import Endpoint
 from kvorum.common.h2.core.frames import (
@@ -39,9 +40,10 @@ from kvorum.common.h2.core.limits import (
 )
 from kvorum.common.h2.core.message import PREFIX_SIZE
 from kvorum.common.h2.core.stream import Stream
+from kvorum.common.h2.server.budget import Account, MemoryBudget
 from kvorum.common.h2.server.call import Call, ObservedCall
 from kvorum.common.h2.server.exchange import Exchange
-from kvorum.common.h2.server.heads import RequestHead, check_trailers
+from kvorum.common.h2.server.heads import RequestHead, check_trailers, refusal_block
 from kvorum.common.h2.server.http import UNKNOWN_END, HttpRequest, OtherEnd
 from kvorum.common.h2.server.method import Method
 from kvorum.common.h2.server.service import Service
@@ -50,6 +52,13 @@ _unpack: Final = FRAME_HEAD.unpack_from
 _unpack_prefix: Final = Struct(">BI").unpack_from  # the prefix of a gRPC message: flag, length
 _DRAIN_PING: Final = b"kvorum\0d"
 _DRAIN_PATIENCE: Final = 5.0  # seconds to wait for the response to _DRAIN_PING, as in grpc-go
+
+STREAM_MEMORY: Final = 2048
+"""The bytes that an open stream needs, with the objects of its handler."""
+_RESETS_PER_STEP: Final = 16
+"""How many calls of a lost connection are canceled at once. Hundreds of connections can be lost in
+one turn of the event loop."""
+_NO_MEMORY: Final = refusal_block(MemoryBudgetExhausted.code, MemoryBudgetExhausted.message)
 
 _FAULTY: Final = RequestHead((), "")
 """Passed to the short path instead of malformed headers, after their stream was reset."""
@@ -66,8 +75,10 @@ class ServerConnection(Endpoint):
         now: float,
         *,
         end: OtherEnd = UNKNOWN_END,
+        account: Account | None = None,
     ) -> None:
         super().__init__(limits, wake, now)
+        self.account = account or Account(MemoryBudget())
         self.service = service
         self._clock = service.clock
         self.peer, self.secure, self.certificate = end
@@ -90,6 +101,10 @@ class ServerConnection(Endpoint):
         self.http_sent = 0
         # The total cost of all unanswered unary calls. See ``Limits.max_under_way``.
         self.under_way = 0
+        # Their number. The memory of their streams is a part of what they have reserved.
+        self.running = 0
+        # The memory of output that the socket has not accepted, as last reported.
+        self._unsent = 0
         # Calls with messages that were not delivered for lack of time, in the order in which they
         # continue.
         self._undelivered: OrderedDict[Call, None] = OrderedDict()
@@ -192,10 +207,29 @@ class ServerConnection(Endpoint):
 
     def crowded(self) -> bool:
         limits = self.limits
-        return self.under_way > limits.small_share and (
-            self.under_way > limits.max_under_way
-            or self.service.under_way > limits.max_under_way_together
-        )
+        if self.under_way > limits.max_under_way:
+            return True
+        budget = self.account.budget
+        if self.under_way > limits.small_share and budget.is_congested:
+            return True
+        return self.recv_backlog > limits.max_frame_size and budget.delays_large_requests
+
+    def report_memory(self, unsent: int, transferred: int) -> None:
+        """Update the account. The owner of the socket has ``unsent`` bytes in memory, and has just
+        sent or received ``transferred`` bytes."""
+        self._unsent = unsent
+        buffers = self.recv_backlog + len(self._partial) + self.backlog_memory + unsent
+        streams = (len(self.streams) - self.running) * STREAM_MEMORY
+        self.account.report(buffers, streams, transferred)
+
+    def check_backlog(self, alone: bool) -> None:
+        super().check_backlog(alone)
+        self.report_memory(self._unsent, 0)
+
+    def forget(self, stream: Stream) -> None:
+        super().forget(stream)
+        self.account.release(stream.retained)
+        stream.retained = 0
 
     def deliver_later(self, call: Call) -> None:
         """Remember a call with complete messages that do not fit into this turn of the event
@@ -313,7 +347,11 @@ class ServerConnection(Endpoint):
                 raise StreamFault(
                     sid, ErrorCode.PROTOCOL_ERROR, "8.1.1: the body does not match content-length"
                 )
-            if head.method is None:
+            # A client that has its share must still be able to unlock, or to revoke a lease.
+            is_lasting = head.extra_memory or (head.method is not None and head.method.streaming)
+            if is_lasting and not self.account.retain(head.extra_memory):
+                self._refuse_call(sid, _NO_MEMORY, end)
+            elif head.method is None:
                 self._open_exchange(sid, head, end)
             else:
                 self._open_call(sid, head, head.method, end)
@@ -329,6 +367,7 @@ class ServerConnection(Endpoint):
 
     def _open_exchange(self, sid: int, head: RequestHead, end: bool) -> None:
         exchange = Exchange(self, sid, head)
+        exchange.retained = head.extra_memory
         self.streams[sid] = exchange
         if end:
             exchange.peer_done = True
@@ -349,6 +388,7 @@ class ServerConnection(Endpoint):
 
     def _open_call(self, sid: int, head: RequestHead, method: Method, end: bool) -> None:
         call = self._start_call(sid, head, method)
+        call.retained = head.extra_memory
         call.awaits_message = not (method.streaming or end)
         call.peer_done = end
         if method.streaming:
@@ -383,8 +423,9 @@ class ServerConnection(Endpoint):
         """Run the handler of a unary call, which counts as unanswered until it ends."""
         call.cost = cost = len(message) + CALL_COST
         self.under_way += cost
-        self.service.under_way += cost
+        self.running += 1
         try:
+            call.reserve_for(message)
             call.method.handler(call, message)
         except Exception as error:
             self.handler_failed(call, error)
@@ -420,7 +461,28 @@ class ServerConnection(Endpoint):
     def lost(self) -> None:
         self.accepting = False
         self._undelivered.clear()
+        self.hold()  # calls that are not canceled yet must not send DATA
         super().lost()
+
+    def _reset_streams(self) -> None:
+        # Unary calls come first, because one of them may be about to get a lock.
+        streaming: list[int] = []
+        others: list[int] = []
+        for sid, stream in self.streams.items():
+            is_streaming = isinstance(stream, Call) and stream.method.streaming
+            (streaming if is_streaming else others).append(sid)
+        self._reset_some((others + streaming)[::-1])
+
+    def _reset_some(self, sids: list[int]) -> None:
+        """Cancel the calls on these streams, last first, and in steps if there are many."""
+        defer = self.service.defer
+        for _ in range(len(sids) if defer is None else min(len(sids), _RESETS_PER_STEP)):
+            stream = self.streams.pop(sids.pop(), None)
+            if stream is not None:
+                stream.drop_backlog()
+                stream.reset(ErrorCode.CANCEL)
+        if sids and defer is not None:
+            defer(partial(self._reset_some, sids))
 
     def drain(self, now: float) -> None:
         """Ask the client to use another connection (RFC 9113 section 6.8).

@@ -10,7 +10,7 @@ from kvorum.common.h2.core.frames import DATA, END_STREAM, ErrorCode, frame, hea
 from kvorum.common.h2.core.hpack import encode
 from kvorum.common.h2.core.stream import Stream
 from kvorum.common.h2.server.heads import RequestHead
-from kvorum.common.h2.server.http import Headers, HttpRequest, split_target
+from kvorum.common.h2.server.http import Body, Headers, HttpRequest, split_target
 
 if TYPE_CHECKING:
     from kvorum.common.h2.server.connection import ServerConnection
@@ -25,10 +25,10 @@ class Exchange(Stream):
         self._server = conn
         self.expected = head.content_length
         self._head = head
-        # A single buffer, because many small pieces would use a multiple of their size.
-        self._body = bytearray()
+        self._body = Body()
         self._size = 0
         self._done = False
+        self._running: HttpRequest | None = None
         self._bodiless = head.get(b":method") == b"HEAD"
         # Set if the body was too large. The rest of it is ignored.
         self._is_refused = False
@@ -42,7 +42,7 @@ class Exchange(Stream):
         if self._is_refused:
             self.credit(len(data))
             return
-        self._body += data
+        self._body.add(data)
         self._size += len(data)
         self._server.recv_backlog += len(data)
         self.credit(len(data))
@@ -56,11 +56,9 @@ class Exchange(Stream):
         elif self._server.recv_backlog > limits.max_receive_backlog:
             self.begin(413, [], 0)
         elif end:
-            body = bytes(self._body)
             # The body stays counted until the response starts, because many complete requests may
             # wait with their bodies.
-            self._body.clear()
-            self._server.run_http(self, self._request(body))
+            self._server.run_http(self, self._request(self._body.take()))
 
     def _drop_body(self) -> None:
         self._server.recv_backlog -= self._size
@@ -81,9 +79,20 @@ class Exchange(Stream):
             named.insert(0, ("host", authority.decode("latin-1")))
         method = head.get(b":method").decode("latin-1")
         conn = self._server
-        return HttpRequest(
+        request = self._running = HttpRequest(
             method, path, query, named, body, "2", conn.peer, conn.secure, conn.certificate
         )
+        request.account = conn.account
+        request.buffer(len(body))  # a stream's handler keeps it after the response has started
+        return request
+
+    def _set_done(self) -> None:
+        self._done = True
+        request, self._running = self._running, None
+        if request is not None:
+            request.release()
+        # These refer to this object, and a cycle would keep the response in memory.
+        self.on_writable = self.on_cancel = None
 
     # --- the answer -----------------------------------------------------------------------------
 
@@ -126,13 +135,13 @@ class Exchange(Stream):
 
     def abort(self) -> None:
         if not self._done:
-            self._done = True
+            self._set_done()
             self._server.reset_stream(self.sid, ErrorCode.INTERNAL_ERROR)
 
     def _finish(self, tail: bytes) -> None:
         """End the stream with ``tail``. If the client is still sending its request, ask it to
         stop."""
-        self._done = True
+        self._set_done()
         if not self.peer_done:
             tail += rst_stream(self.sid, ErrorCode.NO_ERROR)
         self.finish_with(tail)
@@ -140,9 +149,10 @@ class Exchange(Stream):
     def reset(self, code: int) -> None:
         self._drop_body()
         if not self._done:
-            self._done = True
-            if self.on_cancel is not None:
-                self.on_cancel()
+            on_cancel = self.on_cancel
+            self._set_done()
+            if on_cancel is not None:
+                on_cancel()
 
     def drained(self) -> None:
         if self.on_writable is not None and not self._done:

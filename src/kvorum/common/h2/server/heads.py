@@ -37,6 +37,9 @@ _RESERVED: Final = frozenset(
     )
 )
 
+_FIELD_OVERHEAD: Final = 128  # the bytes of the Python objects for a field
+_USUAL_SIZE: Final = 4096
+
 _CLIENT_VERSION: Final = b"client-api-version"
 """The field in which etcd's clients send their version."""
 _NO_TALLY: Final = Tally()
@@ -84,6 +87,8 @@ class RequestHead:
     def __init__(self, fields: tuple[Field, ...], path: str) -> None:
         self.fields = fields
         self.path = path
+        self.extra_memory = 0
+        """The bytes that a stream needs for unusually large headers. 0 for all others."""
         self.method: Method | None = None
         self.refusal: CallRefusal | None = None
         self.tally = _NO_TALLY
@@ -101,6 +106,7 @@ class RequestHead:
         """Return a copy with another timeout. Clients with a deadline send a new value each time,
         and nothing else has to be checked again."""
         twin = RequestHead(self.fields, self.path)
+        twin.extra_memory = self.extra_memory
         twin.method = self.method
         twin.refusal = self.refusal
         twin.short_method = self.short_method
@@ -172,6 +178,9 @@ def build_head(
         raise malformed(sid, "missing pseudo-header field")
     head = RequestHead(tuple(fields), path.decode("utf-8", "surrogateescape"))
     head.content_length = _content_length(sid, fields)
+    size = sum(len(name) + len(value) + _FIELD_OVERHEAD for name, value in fields)
+    if size > _USUAL_SIZE:
+        head.extra_memory = 2 * size  # the token and the metadata are copies
     if not is_grpc(head.get(b"content-type")):
         # The paths of gRPC methods accept only gRPC. grpc-go returns 415 for other content types.
         if not http or head.path in methods:
@@ -183,7 +192,7 @@ def build_head(
         head.token = _token(head)
         version = head.get(_CLIENT_VERSION).decode("utf-8", "replace")
         head.tally = head.method.tally(version or "unknown")
-        if not head.method.streaming:
+        if not head.method.streaming and not head.extra_memory:
             head.short_method = head.method
     return head
 

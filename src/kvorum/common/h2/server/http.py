@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Final, NamedTuple, Protocol
 
+from kvorum.common.h2.server.budget import Account
 from kvorum.common.types import Certificate
 
 Headers = list[tuple[str, str]]
+
+BODILESS: Final = frozenset((204, 304))
+SWITCHING: Final = 101
 
 
 class OtherEnd(NamedTuple):
@@ -21,6 +26,38 @@ class OtherEnd(NamedTuple):
 
 
 UNKNOWN_END: Final = OtherEnd()
+
+
+_BODY_PIECE: Final = 64 << 10
+
+
+class Body:
+    """A request body that is arriving. It is kept in pieces of a medium size: many small ones would
+    use a multiple of their size, and a single growing one would fragment the heap."""
+
+    def __init__(self) -> None:
+        self.size = 0
+        self._pieces: list[bytes] = []
+        self._last = bytearray()
+
+    def add(self, data: bytes) -> None:
+        self.size += len(data)
+        self._last += data
+        if len(self._last) >= _BODY_PIECE:
+            self._pieces.append(bytes(self._last))
+            self._last.clear()
+
+    def take(self) -> bytes:
+        """Return all of it, and become empty."""
+        self._pieces.append(bytes(self._last))
+        whole = b"".join(self._pieces)
+        self.clear()
+        return whole
+
+    def clear(self) -> None:
+        self.size = 0
+        self._pieces.clear()
+        self._last.clear()
 
 
 class BodySource:
@@ -102,6 +139,21 @@ class HttpRequest:
     too_large: int = 0
     """The size of a body that exceeds ``Limits.max_http_body``, as far as it is known. ``body`` is
     then empty. 0 for all other requests."""
+    account: Account | None = None
+    """The memory of the request's connection. It is set until the response has ended."""
+    buffered: int = 0
+
+    def buffer(self, size: int) -> None:
+        """Count ``size`` bytes that the handler keeps until its response has ended."""
+        if self.account is not None:
+            self.buffered += size
+            self.account.buffer(size)
+
+    def release(self) -> None:
+        """Called by the connection when the response has ended."""
+        if self.buffered:
+            self.buffer(-self.buffered)
+        self.account = self.on_left = None
 
     def leave(self) -> None:
         self.left = True
@@ -154,8 +206,10 @@ class LaterResponse:
 
     def settle(self) -> None:
         self.settled = True
-        if self.on_settled is not None:
-            self.on_settled()
+        # It refers to this object, and a cycle would keep the request and response in memory.
+        on_settled, self.on_settled = self.on_settled, None
+        if on_settled is not None:
+            on_settled()
 
     def break_off(self) -> None:
         """Notify the server that there will be no response, because ``settle`` has failed."""
@@ -221,6 +275,28 @@ def reason(status: int) -> str:
         return HTTPStatus(status).phrase
     except ValueError:
         return "Status"
+
+
+def encode_head(status: int, headers: Headers, length: int | None, connection: str) -> bytes:
+    """Return the headers of an HTTP/1.1 response. Without a ``length``, its body is chunked."""
+    start = _start_of_head(status, tuple(headers))
+    if status in BODILESS or status == SWITCHING:
+        size = b""
+    elif length is None:
+        size = b"transfer-encoding: chunked\r\n"
+    else:
+        size = b"content-length: %d\r\n" % length
+    end = b"connection: %b\r\n\r\n" % connection.encode() if connection else b"\r\n"
+    return start + size + end
+
+
+@lru_cache(maxsize=256)
+def _start_of_head(status: int, headers: tuple[tuple[str, str], ...]) -> bytes:
+    """Return the first lines of the response headers. They are cached, because most responses
+    within a second have the same lines, including the date."""
+    lines = [f"HTTP/1.1 {status} {reason(status)}"]
+    lines += [f"{name}: {value}" for name, value in headers]
+    return ("\r\n".join(lines) + "\r\n").encode("latin-1")
 
 
 def split_target(target: str) -> tuple[str, str]:

@@ -10,15 +10,18 @@ from __future__ import annotations
 import re
 from collections import deque
 from collections.abc import Callable
-from functools import lru_cache
 from typing import Final
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 
 from kvorum.common.h2.core.limits import KIB, Limits
+from kvorum.common.h2.server.budget import Account, MemoryBudget
 from kvorum.common.h2.server.handwritten import corrected
 from kvorum.common.h2.server.http import (
+    BODILESS,
+    SWITCHING,
     UNKNOWN_END,
+    Body,
     BodySource,
     Headers,
     HttpRequest,
@@ -26,20 +29,18 @@ from kvorum.common.h2.server.http import (
     OtherEnd,
     ResponseWriter,
     WantsSource,
-    reason,
+    encode_head,
     split_target,
     text_response,
 )
 from kvorum.common.h2.server.service import standing_still
 
 _NEVER: Final = float("inf")
-_BODILESS: Final = frozenset((204, 304))
 _PIECE: Final = 8 * KIB
 """Bytes of input to parse before checking the time. They contain at most 300 requests, which take 2
 ms."""
 
 _NOTHING: Final = memoryview(b"")
-_SWITCHING: Final = 101
 
 MAX_FIELDS: Final = 1000
 """Maximum number of header fields per request. A short field uses forty times its size in
@@ -84,7 +85,9 @@ class Http1Connection:
         wants_body_stream: WantsSource | None = None,
         takes_upgrade: WantsSource | None = None,
         clock: Callable[[], float] = standing_still,
+        account: Account | None = None,
     ) -> None:
+        self.account = account or Account(MemoryBudget())
         self._clock = clock
         self.limits = limits
         self.closed = False
@@ -121,8 +124,7 @@ class Http1Connection:
         self._head_size = 0
         self._url = b""
         self._headers: Headers = []
-        # A single buffer, because thousands of small pieces would use a multiple of their size.
-        self._body = bytearray()
+        self._body = Body()
         # Requests that wait for the response to an earlier one, and the total size of their bodies.
         # The flag says whether the connection may stay open after the request.
         self._waiting: deque[tuple[HttpRequest, bool]] = deque()
@@ -281,14 +283,20 @@ class Http1Connection:
             or self.behind
         )
 
-    def lost(self) -> None:
+    def drop_input(self) -> None:
+        """Close the connection, and free its buffers without notifying any handler."""
         self.closed = True
-        # Freed here, because this object may be part of a reference cycle, and stay in memory until
-        # the next garbage collection.
+        self.out.clear()
         self._waiting.clear()
         self._waiting_size = 0
-        self._body = bytearray()
+        self._body.clear()
         self._rest = _NOTHING
+
+    def lost(self) -> None:
+        # This object may be part of a reference cycle, and stay in memory until the next garbage
+        # collection.
+        self.drop_input()
+        self._incoming = self._opening = None
         self._lose_source()
         answer, self._answer = self._answer, None
         if answer is not None:
@@ -316,10 +324,15 @@ class Http1Connection:
     @property
     def recv_backlog(self) -> int:
         """The request bytes in memory, including those of the current request."""
-        held = len(self._rest) + len(self._body) + self._waiting_size
+        held = len(self._rest) + self._body.size + self._waiting_size
         if self._answer is not None:
             held += len(self._answer.request.body)
         return held if self._source is None else held + self._source.held + self._source.kept
+
+    def report_memory(self, unsent: int, transferred: int) -> None:
+        """See ``ServerConnection.report_memory``."""
+        # Twice, because the memory of a body's pieces is of no use for the joined one.
+        self.account.report(2 * self.recv_backlog + self._head_size + unsent, 0, transferred)
 
     @property
     def choked(self) -> bool:
@@ -475,15 +488,15 @@ class Http1Connection:
         if self._source is not None:
             self._source.feed(body)
             return
-        self._body += body
-        if len(self._body) > self.limits.max_http_body:
+        self._body.add(body)
+        if self._body.size > self.limits.max_http_body:
             assert self._incoming is not None, "a body follows headers"
-            self._refuse_size(self._incoming, len(self._body))
+            self._refuse_size(self._incoming, self._body.size)
 
     def _refuse_size(self, request: HttpRequest, size: int) -> None:
         """Respond to a request whose body is too large, and ignore everything after it."""
         request.too_large = size
-        self._body = bytearray()
+        self._body.clear()
         self._waiting.append((request, False))
         raise _Refused(413, "Request Entity Too Large")
 
@@ -497,14 +510,13 @@ class Http1Connection:
             source, self._source = self._source, None
             source.end()
             return
-        request = self._incoming
+        request, self._incoming = self._incoming, None
         assert request is not None
         keep = self._parser.should_keep_alive()
         self._between = keep
         if keep and self._raw_head:
             self._remember(request)
-        request.body = bytes(self._body)
-        self._body = bytearray()
+        request.body = self._body.take()
         self._waiting_size += len(request.body)
         self._waiting.append((request, keep))
 
@@ -519,6 +531,7 @@ class Http1Connection:
         while self._waiting and self._answer is None and not self._held and not self.closed:
             request, keep = self._waiting.popleft()
             self._waiting_size -= len(request.body)
+            request.account = self.account
             last = self._draining and not (self._waiting or self.behind)
             self._answer = _Http1Answer(self, request, keep and not last)
             self._run(self._answer, request)
@@ -534,7 +547,7 @@ class Http1Connection:
         """Send a response without having run a request, and close the connection."""
         body = response.body
         assert isinstance(body, bytes)
-        head = _head(response.status, response.headers, len(body), "close")
+        head = encode_head(response.status, response.headers, len(body), "close")
         self.out.append(head + body)
         self.closed = True
         self._notify()
@@ -542,7 +555,9 @@ class Http1Connection:
     def answered(self, keep: bool) -> None:
         """Called when the current response is complete. ``keep`` says whether the connection may
         stay open."""
-        self._answer = None
+        answer, self._answer = self._answer, None
+        if answer is not None:
+            answer.release()
         self._progress_at = self._now
         self.next_check = self._now + self.limits.header_timeout
         # If the handler has responded without reading the whole body, the rest of it would be
@@ -579,27 +594,6 @@ class Http1Connection:
             self._wake()
 
 
-def _head(status: int, headers: Headers, length: int | None, connection: str) -> bytes:
-    start = _start_of_head(status, tuple(headers))
-    if status in _BODILESS or status == _SWITCHING:
-        size = b""
-    elif length is None:
-        size = b"transfer-encoding: chunked\r\n"
-    else:
-        size = b"content-length: %d\r\n" % length
-    end = b"connection: %b\r\n\r\n" % connection.encode() if connection else b"\r\n"
-    return start + size + end
-
-
-@lru_cache(maxsize=256)
-def _start_of_head(status: int, headers: tuple[tuple[str, str], ...]) -> bytes:
-    """Return the first lines of the response headers. They are cached, because most responses
-    within a second have the same lines, including the date."""
-    lines = [f"HTTP/1.1 {status} {reason(status)}"]
-    lines += [f"{name}: {value}" for name, value in headers]
-    return ("\r\n".join(lines) + "\r\n").encode("latin-1")
-
-
 class _Http1Answer:
     """The response to one request. Once it has ended or was aborted, its methods have no effect."""
 
@@ -622,16 +616,16 @@ class _Http1Answer:
         conn = self._conn
         if conn is None:
             return
-        self._chunked = length is None and status != _SWITCHING
+        self._chunked = length is None and status != SWITCHING
         if self._chunked and self._is_http10:
             self._keep_alive = False  # the body ends when the connection is closed
         connection = "close" if not self._keep_alive else "keep-alive" if self._is_http10 else ""
-        if status == _SWITCHING:
+        if status == SWITCHING:
             connection = "upgrade"
-        head = _head(status, headers, length, connection)
+        head = encode_head(status, headers, length, connection)
         if self._chunked and self._is_http10:
             head = head.replace(b"transfer-encoding: chunked\r\n", b"")
-        self._bodiless = self._bodiless or status in _BODILESS
+        self._bodiless = self._bodiless or status in BODILESS
         conn.emit(head)
 
     def write(self, data: bytes) -> None:
@@ -678,5 +672,13 @@ class _Http1Answer:
 
     def cancelled(self) -> None:
         self._conn = None
-        if self.on_cancel is not None:
-            self.on_cancel()
+        on_cancel = self.on_cancel
+        self.release()
+        if on_cancel is not None:
+            on_cancel()
+
+    def release(self) -> None:
+        """Called when the response has ended, in whatever way."""
+        self.request.release()
+        # These refer to this object, and a cycle would keep the request in memory.
+        self.on_writable = self.on_cancel = None

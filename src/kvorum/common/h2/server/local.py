@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol
 from kvorum.common.errors import Code, EtcdError, Report
 from kvorum.common.h2.server.call import MAX_ASKED, Call
 from kvorum.common.h2.server.heads import RequestHead
+from kvorum.common.h2.server.http import HttpRequest
 from kvorum.common.types import ANONYMOUS, Certificate
 
 PREFIX: Final = 5
@@ -50,10 +51,13 @@ class LocalCall(Call):
     (CVE-2018-16886).
     """
 
-    def __init__(self, outlet: Outlet, head: RequestHead, traffic: Traffic, peer: str) -> None:
+    def __init__(
+        self, outlet: Outlet, head: RequestHead, traffic: Traffic, request: HttpRequest
+    ) -> None:
         # Call.__init__ is not called, because there is no connection. All attributes used by the
         # methods of Call must be set here.
         assert head.method is not None
+        assert request.account is not None
         self.backlog = 0
         self.peer_done = False
         self.awaits_message = False
@@ -61,7 +65,11 @@ class LocalCall(Call):
         self._done = False
         self._inbox = None
         self._paused = False
-        self.cost = 0
+        self._request = None
+        self.account = request.account
+        self.cost = self.retained = self._reserved = self._settled = 0
+        self._token = None
+        self._waits_for_room = False
         self.method = head.method
         self.principal = ANONYMOUS
         self.slot = None
@@ -69,9 +77,9 @@ class LocalCall(Call):
         self.on_end = None
         self.on_cancel = None
         self.on_writable = None
-        self._outlet = outlet
+        self._outlet: Outlet | None = outlet  # until the call ends
         self._traffic = traffic
-        self._peer = peer
+        self._peer = request.peer
         self._messages: deque[bytes] = deque()
         self.answer = b""
         self.on_resumed: Callable[[], None] | None = None
@@ -91,6 +99,10 @@ class LocalCall(Call):
         return self._peer
 
     @property
+    def is_disconnected(self) -> bool:
+        return False  # ``reset`` is called at once
+
+    @property
     def certificate(self) -> Certificate | None:
         return None
 
@@ -98,6 +110,7 @@ class LocalCall(Call):
         """Cancel the call, because the client has probably disconnected. Only handlers that support
         cancellation wait for a long time. The others will respond soon anyway."""
         if not self._done and self.on_cancel is not None:
+            self._keep_request()
             self.fail(Code.CANCELLED, "context canceled")
             self._cancelled()
 
@@ -106,7 +119,11 @@ class LocalCall(Call):
     def run(self, message: bytes) -> None:
         """Run a unary method's handler with this request."""
         self._count(message)
-        self._tell(self.method.handler, self, message)
+        self._tell(self._run, message)
+
+    def _run(self, message: bytes) -> None:
+        self.reserve_for(message)
+        self.method.handler(self, message)
 
     def open(self) -> None:
         """Let a streaming method's handler set its callbacks."""
@@ -169,6 +186,8 @@ class LocalCall(Call):
         return False
 
     def reply(self, message: bytes) -> None:
+        if self._done:
+            return
         self.answer = message
         self.send(message)
         self.finish()
@@ -177,7 +196,7 @@ class LocalCall(Call):
         """Do nothing, because the headers are sent with the first message."""
 
     def send(self, message: bytes) -> None:
-        if not self._done:
+        if self._outlet is not None:
             self.method.sent += 1
             self.sent += len(message)
             self._traffic.sent += PREFIX + len(message)
@@ -194,24 +213,29 @@ class LocalCall(Call):
         self.drained()
 
     def _end(self, code: int, message: str) -> None:
-        if self._done:
+        outlet = self._outlet
+        if outlet is None:
             return
         self._record_end(code)
         try:
-            self._outlet.end(code, message)
+            outlet.end(code, message)
         except Exception as error:
             self._traffic.report(self.path, error)
-            self._outlet.break_off()
+            outlet.break_off()
 
     def _record_end(self, code: int) -> None:
         super()._record_end(code)
-        if (
-            self.stop_timer is not None
-        ):  # otherwise, the call would stay in memory until its deadline
+        self.release(self.retained)
+        if self.stop_timer is not None:  # otherwise, the call stays in memory until its deadline
             self.stop_timer()
         self._messages.clear()
+        # All these refer to this call, and a cycle would keep its messages in memory.
+        self._outlet = self.on_resumed = self.stop_timer = None
+        tell_end, self._tell_end = self._tell_end, None
+        tell_sample, self._tell_sample = self._tell_sample, None
         # Whatever fails there, the client still receives its response.
-        if self._tell_end is not None:
-            self._tell(self._tell_end)
-        if self._tell_sample is not None:
-            self._tell(self._tell_sample, self)
+        if tell_end is not None:
+            self._tell(tell_end)
+        if tell_sample is not None:
+            self._tell(tell_sample, self)
+        self.answer = b""

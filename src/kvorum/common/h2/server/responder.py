@@ -7,6 +7,7 @@ import re
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Final
 
@@ -151,6 +152,7 @@ class Responder:
 
     def _spawn(self, answer: ResponseWriter, work: Awaitable[None]) -> None:
         task = asyncio.ensure_future(work)
+        task.add_done_callback(_drop_traceback)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         answer.on_cancel = task.cancel  # type: ignore[assignment]
@@ -229,6 +231,13 @@ class Responder:
             self._break_off(answer, request, error)
             return
         answer.end()
+
+
+def _drop_traceback(task: asyncio.Task[None]) -> None:
+    """A canceled task keeps its traceback, and through it the request, in a reference cycle."""
+    if task.cancelled():
+        with suppress(asyncio.CancelledError):
+            task.result()  # which passes the exception on, and forgets it
 
 
 @lru_cache(maxsize=256)

@@ -5,20 +5,20 @@ from __future__ import annotations
 
 import asyncio
 import socket as sockets
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from time import perf_counter
 from typing import Final, cast
 
-from kvorum.common.errors import Report
+from kvorum.common.errors import MemoryBudgetExhausted, Report
 from kvorum.common.failures import log_failure
 from kvorum.common.h2.core.deadlines import TimedDeadlines
-from kvorum.common.h2.core.frames import PREFACE
+from kvorum.common.h2.core.frames import PREFACE, ErrorCode, goaway, ping
 from kvorum.common.h2.core.limits import Limits
+from kvorum.common.h2.server.budget import Account, MemoryBudget
 from kvorum.common.h2.server.connection import ServerConnection
-from kvorum.common.h2.server.holding import Holding
 from kvorum.common.h2.server.http import (
     HttpHandler,
     HttpRequest,
@@ -31,6 +31,7 @@ from kvorum.common.h2.server.http1 import Http1Connection
 from kvorum.common.h2.server.method import Method
 from kvorum.common.h2.server.responder import Responder
 from kvorum.common.h2.server.service import Service
+from kvorum.common.h2.server.trimmer import Trimmer
 from kvorum.common.log import get_logger
 from kvorum.common.net.accepting import BACKLOG, Accept, has_spare_files
 from kvorum.common.net.leaving import has_left
@@ -49,6 +50,10 @@ socket, so there are several copies of each socket. Otherwise, new connections c
 seconds while many clients keep the event loop busy."""
 # Seconds that a peer has to read the last bytes before its connection is closed, as in grpc-go.
 _LINGER: Final = 1.0
+
+_TLS_WRITE: Final = 64 << 10
+"""Maximum bytes per write with TLS. OpenSSL keeps a buffer as large as the largest write for as
+long as the connection lasts."""
 
 _TCP_INFO: Final[int] = getattr(sockets, "TCP_INFO", 0)
 """0 on other systems: only Linux reports the state of a TCP connection."""
@@ -75,8 +80,11 @@ class Link(asyncio.Protocol):
         # Set while the socket accepts no data: since when, and how many bytes were unsent at that
         # time.
         self._stalled: tuple[float, int] | None = None
-        # The request bytes in memory, as last reported to ``GrpcServer.holding``.
-        self._held = 0
+        self._is_tls = False
+        self._is_silent = False
+        # The memory of the output that the socket has not accepted, and the size of the last write.
+        self._unsent = 0
+        self._last_write = 0
         # The connection may use the event loop until ``_until``, in the server's turn ``_turn``.
         self._turn = -1
         self._until = 0.0
@@ -117,9 +125,7 @@ class Link(asyncio.Protocol):
             self._turn = server.turn
             self._until = server.share()
         core.receive(data, self._time(), self._until)
-        if core.recv_backlog != self._held:
-            self._held = core.recv_backlog
-            server.holding.update(self, self._held)
+        core.report_memory(self._unsent, len(data))
         if core.behind or not self._reading:
             self._steer()
         if core.out:
@@ -138,7 +144,7 @@ class Link(asyncio.Protocol):
         """Process input that had to wait, unless the client has disconnected."""
         if self._has_left():
             self.transport.abort()
-        else:
+        elif not self.transport.is_closing():
             self.data_received(b"")
 
     def _has_left(self) -> bool:
@@ -167,7 +173,9 @@ class Link(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._core is not None:
+            self._core.account.close()
             self._server.guarded(self, self._core.lost)
+        self._server.budget.cancel_pause(self._steer)
         self._server.link_gone(self)
 
     def pause_writing(self) -> None:
@@ -180,6 +188,7 @@ class Link(asyncio.Protocol):
         self._stopped = False
         if self._core is not None:
             self._server.guarded(self, self._core.release)
+            self._report_memory(self._core, 0)
             if not self._reading:
                 self._steer()
 
@@ -202,10 +211,12 @@ class Link(asyncio.Protocol):
         end = OtherEnd(self.peer, info("sslcontext") is not None, info("peercert"))
         now = self._time()
         wake = partial(server.mark, self)
+        self._is_tls = end.secure
+        account = Account(server.budget, self._evict, is_peer=server.serves_peers)
         core: _Core
         if early.startswith(PREFACE[:3]):
             service = server.service if end.secure else server.h2c_service
-            core = ServerConnection(service, server.limits, wake, now, end=end)
+            core = ServerConnection(service, server.limits, wake, now, end=end, account=account)
         else:
             core = Http1Connection(
                 server.run_http,
@@ -218,6 +229,7 @@ class Link(asyncio.Protocol):
                 wants_body_stream=server.wants_body_stream,
                 clock=perf_counter,
                 takes_upgrade=server.takes_upgrade,
+                account=account,
             )
         self._core = core
         return core
@@ -244,15 +256,43 @@ class Link(asyncio.Protocol):
         if self._ending is not None:
             return  # the output is already half-closed, so this response is too late
         if data:
-            transport.write(data)
+            self._write(data)
             if self._stalled is not None and not self._stopped:
                 self._stopped = transport.get_write_buffer_size() > self._server.limits.max_unsent
+        if data or self._unsent:
+            self._report_memory(core, len(data))
         # A handler that resumes a paused call outside of ``data_received`` can also leave input for
         # later.
         if core.behind or core.choked or self._stopped or not self._reading:
             self._steer()
         if core.closed and self._ending is None:
             self._end()
+
+    def _write(self, data: bytes) -> None:
+        self._last_write = len(data)
+        self._is_silent = False
+        if not self._is_tls or len(data) <= _TLS_WRITE:
+            self.transport.write(data)
+            return
+        for start in range(0, len(data), _TLS_WRITE):
+            if not self.transport.is_closing():
+                self.transport.write(data[start : start + _TLS_WRITE])
+
+    def _report_memory(self, core: _Core, written: int) -> None:
+        left = self.transport.get_write_buffer_size()
+        # The transport keeps a write in memory until its last byte is sent.
+        self._unsent = max(left, self._last_write) if left else 0
+        core.report_memory(self._unsent, written)
+
+    def _evict(self) -> None:
+        """Close the connection, because the memory budget is used up."""
+        core, transport = self._core, self.transport
+        if isinstance(core, Http1Connection):
+            core.drop_input()  # others may read a hundred megabytes before `connection_lost`
+        elif core is not None and not (self._ending or transport.is_closing()):
+            why = MemoryBudgetExhausted.message.encode()
+            transport.write(goaway(core.last_sid, ErrorCode.ENHANCE_YOUR_CALM, why))
+        transport.abort()
 
     def _steer(self) -> None:
         """Decide whether to read the socket, and whether to process waiting input in a later
@@ -261,6 +301,8 @@ class Link(asyncio.Protocol):
         if core is None or self.transport.is_closing():
             return
         waits = self._stopped or core.choked
+        if waits and self._server.budget.delays_large_requests:
+            self._server.budget.pause(self._steer)
         if core.behind and not waits:
             self._server.put_off(self)
         # More input would only wait in this process instead of in the socket, where TCP slows down
@@ -292,13 +334,6 @@ class Link(asyncio.Protocol):
             self.transport.close()
 
     @property
-    def held(self) -> int:
-        return 0 if self._core is None else self._core.recv_backlog
-
-    def cut(self) -> None:
-        self.transport.abort()
-
-    @property
     def message_bytes(self) -> tuple[int, int]:
         return (0, 0) if self._core is None else self._core.message_bytes
 
@@ -328,6 +363,17 @@ class Link(asyncio.Protocol):
             self.flush()
         if self._stalled is not None:
             self._check_stall(now)
+        self._probe()
+        if self._unsent and self._core is not None:
+            self._report_memory(self._core, 0)  # the transport does not report its last bytes
+
+    def _probe(self) -> None:
+        """Send a PING if the connection has neither been read nor written since the last sweep. If
+        the client has closed its socket, the end of its input is stuck behind the rest, but its
+        system responds with a reset."""
+        was_silent, self._is_silent = self._is_silent, not self._reading and self._stalled is None
+        if was_silent and self._is_silent and isinstance(self._core, ServerConnection):
+            self._core.send(ping(bytes(8)))
 
     def _check_stall(self, now: float) -> None:
         """Disconnect a peer whose socket has accepted no data for ``write_stall_timeout``
@@ -364,6 +410,9 @@ class GrpcServer:
     connection, such as WebSocket: the handler responds with status 101, and reads the client's data
     from the request's ``source``. ``refuse_size`` returns the response to requests whose body
     exceeds ``Limits.max_http_body``.
+
+    All servers of a member share one memory ``budget``. If it has to close connections, it spares
+    those of a server that ``serves_peers``.
     """
 
     def __init__(
@@ -377,13 +426,16 @@ class GrpcServer:
         takes_upgrade: WantsSource | None = None,
         refuse_size: Callable[[HttpRequest], HttpResponse] = refuse_size,
         http_over_h2c: bool = True,
+        budget: MemoryBudget | None = None,
+        serves_peers: bool = False,
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.limits = limits or Limits()
         self.wants_body_stream = wants_body_stream
         self.takes_upgrade = takes_upgrade
         self.links: set[Link] = set()
-        self.holding = Holding(self.limits.max_held_together)
+        self.budget = budget or MemoryBudget()
+        self.serves_peers = serves_peers
         # Counts the turns of the event loop in which connections were served. Each turn has a new
         # time limit.
         self.turn = 0
@@ -400,7 +452,10 @@ class GrpcServer:
         self._responder = Responder(http_handler, report, refuse_size)
         self.run_http = self._responder.run
         http = self.run_http if http_handler is not None else None
-        service = partial(Service, methods, self._deadlines, report=report, clock=perf_counter)
+        self._deferred: deque[Callable[[], None]] = deque()
+        service = partial(
+            Service, methods, self._deadlines, report=report, clock=perf_counter, defer=self._defer
+        )
         self.service = service(http=http)
         self.h2c_service = self.service if http_over_h2c else service()
         self._listeners: list[asyncio.Server] = []
@@ -409,6 +464,7 @@ class GrpcServer:
         self._sweeper: asyncio.TimerHandle | None = None
         self._emptied = asyncio.Event()
         self._turned_away = 0
+        self._trimmer = Trimmer(self.budget)
 
     def message_bytes(self) -> tuple[int, int]:
         """Return the bytes of gRPC messages received and sent so far, including their prefixes of
@@ -445,15 +501,23 @@ class GrpcServer:
         if self._turned_away:
             count, self._turned_away = self._turned_away, 0
             lg.warn("rejected connections: too many open files", connections=count)
-        if self.holding.cut:
-            count, self.holding.cut = self.holding.cut, 0
-            lg.warn(
-                "closed some connections because incomplete requests were using too much memory",
-                connections=count,
-            )
+        self._sweep_budget()
+        self._trimmer.sweep()
         now = self.loop.time()
         for link in list(self.links):
             self.guarded(link, partial(link.sweep, now))
+
+    def _sweep_budget(self) -> None:
+        budget = self.budget
+        budget.sweep()
+        count, budget.logged_evictions = budget.evicted - budget.logged_evictions, budget.evicted
+        if count:
+            lg.warn(
+                "closed the connections that held the most memory, to stay within"
+                " --memory-budget-bytes",
+                connections=count,
+                budget_bytes=budget.limit,
+            )
 
     # --- output ---------------------------------------------------------------------------------
 
@@ -509,6 +573,24 @@ class GrpcServer:
         if self.behind:
             self.arm()
 
+    def _defer(self, work: Callable[[], None]) -> None:
+        """Call ``work`` in a later turn. All such work together gets the time of one connection."""
+        if not self._deferred:
+            self.loop.call_soon(self._run_deferred)
+        self._deferred.append(work)
+
+    def _run_deferred(self) -> None:
+        until = perf_counter() + self.limits.turn_seconds
+        while self._deferred:
+            try:
+                self._deferred[0]()  # still in the queue, so that `_defer` schedules nothing
+            except Exception as error:
+                self._report("a closed connection", error)
+            self._deferred.popleft()
+            if self._deferred and perf_counter() >= until:
+                self.loop.call_soon(self._run_deferred)
+                return
+
     def guarded(self, link: Link, work: Callable[[], None]) -> None:
         """Call ``work`` for a connection. An exception ends only this connection."""
         try:
@@ -542,8 +624,8 @@ class GrpcServer:
         (received, sent), past = link.message_bytes, self._past_bytes
         self._past_bytes = past[0] + received, past[1] + sent
         self.links.discard(link)
-        self.holding.forget(link)
         self.behind.pop(link, None)
+        self.budget.update()
         if not self.links:
             self._emptied.set()
 

@@ -28,7 +28,8 @@ class Service:
 
     ``http`` handles requests that are not gRPC. ``report`` receives exceptions from handlers,
     except for ``EtcdError``, which is a regular response. ``clock`` returns the current time.
-    Connections use it to check whether their time in a turn is used up.
+    Connections use it to check whether their time in a turn is used up. ``defer`` runs a function
+    in a later turn. Without it, all work is done at once.
     """
 
     def __init__(
@@ -39,15 +40,14 @@ class Service:
         http: Callable[[ResponseWriter, HttpRequest], None] | None = None,
         report: Report,
         clock: Callable[[], float] = standing_still,
+        defer: Callable[[Callable[[], None]], None] | None = None,
     ) -> None:
+        self.defer = defer
         self.clock = clock
         self.methods = methods
         self.deadlines = deadlines
         self.http = http
         self.report = report
-        # The total cost of the unanswered unary calls of all connections. See
-        # ``Limits.max_under_way``.
-        self.under_way = 0
         self._heads: dict[tuple[Field, ...], RequestHead] = {}
 
     def head(self, sid: int, fields: list[Field]) -> RequestHead:

@@ -15,9 +15,9 @@ from kvorum.common.h2.server.local import LocalCall
 from kvorum.common.rounds import client_of
 from kvorum.member.api.gateway.jsonpb import JsonError, to_json, to_text
 from kvorum.member.api.gateway.output import MOST_UNREAD, Output
-from kvorum.member.api.gateway.shares import Shares
 from kvorum.member.api.gateway.websocket import NORMAL, accept_key, close_frame, fragments
 from kvorum.member.api.gateway.writing import AT_ONCE, parsed, pieces
+from kvorum.member.api.shares import Shares
 
 _JSON: Final = ("Content-Type", "application/json")
 _FROM_METHOD: Final = ("Grpc-Metadata-Content-Type", "application/grpc")
@@ -63,8 +63,11 @@ def _error_text(code: int, message: str) -> str:
 class OneAnswer(LaterResponse):
     """The HTTP response to a unary ``call``, which receives the method's response message."""
 
-    def __init__(self, kind: type[Message], shares: Shares, report: Report) -> None:
+    def __init__(
+        self, kind: type[Message], shares: Shares, request: HttpRequest, report: Report
+    ) -> None:
         super().__init__()
+        self._request = request
         self.call: LocalCall | None = None
         self._kind = kind
         self._shares = shares
@@ -75,6 +78,9 @@ class OneAnswer(LaterResponse):
 
     def send(self, message: bytes) -> int:
         self._message = message
+        # A large message may wait here for several turns of the event loop.
+        if len(message) > AT_ONCE:
+            self._request.buffer(len(message))
         return 0
 
     def end(self, code: int, message: str) -> None:
@@ -86,11 +92,13 @@ class OneAnswer(LaterResponse):
     def _respond(self) -> HttpResponse:
         if self._code:
             return error_response(self._code, self._text)
-        message = self._message
+        message, self._message = self._message, b""
         headers = [_JSON, _FROM_METHOD]
         if len(message) <= AT_ONCE:
             return HttpResponse(200, to_json(parsed(self._kind, message)).encode(), headers)
-        output = Output(self._shares, client_of(self.call), self._report)
+        assert self.call is not None
+        self._request.buffer(-len(message))  # from now on, the output counts it
+        output = Output(self._shares, client_of(self.call), self.call.account, self._report)
         output.put(len(message), map(_encoded, pieces(self._kind, message)))
         output.end()
         return HttpResponse(200, output.open, headers)
@@ -118,7 +126,9 @@ class Lines:
         """Called when ``takes_more`` may have become true."""
         self._kind = kind
         self._line_end = "\n"
-        self._output = Output(shares, request.peer or self, report)
+        assert request.account is not None
+        # The JSON of a line is complete before any of it is written.
+        self._output = Output(shares, request.peer or self, request.account, report, copies=3)
         self._output.on_drained = self._relieved
 
     @property

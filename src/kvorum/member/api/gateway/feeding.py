@@ -15,8 +15,8 @@ from kvorum.common.rounds import client_of
 from kvorum.member.api.gateway.answers import Lines, SocketLines
 from kvorum.member.api.gateway.jsonpb import JsonError, TooLarge
 from kvorum.member.api.gateway.reading import Largest, Messages
-from kvorum.member.api.gateway.shares import Shares
 from kvorum.member.api.gateway.websocket import SocketReader
+from kvorum.member.api.shares import Shares
 
 _AT_ONCE: Final = 16
 """Number of messages to pass on in the same turn in which the body arrived. Most bodies have
@@ -147,7 +147,7 @@ class SocketFeeder(Feeder):
         more = super().step()
         self._source.kept = self._reader.held
         if self._messages is not None:
-            self._source.kept += self._messages.size
+            self._source.kept += self._messages.memory
         return more
 
     def _advance(self) -> bool:

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final
 from urllib.parse import unquote
 
-from kvorum.common.errors import Code, EtcdError, Report
+from kvorum.common.errors import Code, EtcdError, MemoryBudgetExhausted, Report
 from kvorum.common.h2.core.frames import StreamFault
 from kvorum.common.h2.core.status import TIME_UNITS, decode_binary
 from kvorum.common.h2.server import HttpRequest, HttpResponse, Method
@@ -23,11 +23,11 @@ from kvorum.member.api.gateway.answers import Lines, OneAnswer, SocketLines, err
 from kvorum.member.api.gateway.feeding import Feeder, FirstFeeder, FirstMessage, SocketFeeder
 from kvorum.member.api.gateway.jsonpb import JsonError, TooLarge
 from kvorum.member.api.gateway.lazy import PREFIX
-from kvorum.member.api.gateway.reading import Largest, Messages
-from kvorum.member.api.gateway.shares import Shares
+from kvorum.member.api.gateway.reading import Largest, Messages, memory_for
 from kvorum.member.api.methods import METHODS, MethodKind, Rpc, current_path
 from kvorum.member.api.origins import Origins, OwnPages
-from kvorum.member.api.sizes import largest_json, largest_message
+from kvorum.member.api.shares import Shares
+from kvorum.member.api.sizes import largest_json
 from kvorum.member.server.kv.refusals import most_steps
 from kvorum.member.server.server import Server
 
@@ -66,7 +66,7 @@ class Gateway:
         self._by_certificate = server.config.client_cert_auth
         config = server.config
         self._largest = Largest(
-            largest_message(config), largest_json(config), most_steps(config.max_txn_ops)
+            config.max_message_bytes, largest_json(config), most_steps(config.max_txn_ops)
         )
         self._loop = server.loop
         self._shares = Shares(server.loop)
@@ -158,11 +158,21 @@ class Gateway:
             self._heads[fields] = head
         return head
 
+    def _messages(self, rpc: Rpc, request: HttpRequest) -> Messages:
+        """Raises JsonError, MemoryBudgetExhausted."""
+        size, account = memory_for(request.body), request.account
+        if size and account is not None:
+            if not account.has_room(size):
+                account.budget.refused += 1
+                raise MemoryBudgetExhausted
+            request.buffer(size)
+        return Messages(rpc.request, request.body, self._largest)
+
     def _answer_one(self, rpc: Rpc, head: RequestHead, request: HttpRequest) -> HttpResult:
         """Handle a unary method. The request is the first JSON value in the body. An empty body
         means an empty message."""
         try:
-            messages = Messages(rpc.request, request.body, self._largest)
+            messages = self._messages(rpc, request)
             message = messages.next()
         except (EtcdError, JsonError) as error:
             return _refusal(error)
@@ -206,8 +216,8 @@ class Gateway:
     def _run(
         self, rpc: Rpc, head: RequestHead, request: HttpRequest, message: bytes
     ) -> HttpResponse | OneAnswer:
-        outlet = OneAnswer(rpc.response, self._shares, self._traffic.report)
-        call = outlet.call = LocalCall(outlet, head, self._traffic, request.peer)
+        outlet = OneAnswer(rpc.response, self._shares, request, self._traffic.report)
+        call = outlet.call = LocalCall(outlet, head, self._traffic, request)
         if head.timeout and head.timeout < _INSTANT:
             call.expire()
             return outlet
@@ -229,7 +239,7 @@ class Gateway:
         body are passed on, up to the first one that is not a valid message."""
         outlet = Lines(rpc.response, self._shares, request, self._traffic.report)
         try:
-            messages = Messages(rpc.request, request.body, self._largest)
+            messages = self._messages(rpc, request)
             is_one = rpc.kind is MethodKind.SERVER_STREAM
             only = await self._first(request, messages) if is_one else b""
         except (EtcdError, JsonError) as error:
@@ -263,7 +273,7 @@ class Gateway:
     ) -> HttpResponse:
         """Start the call of a stream, and return its response. ``begin`` passes the messages to the
         call. The call is cancelled if the client disconnects."""
-        call = outlet.call = LocalCall(outlet, head, self._traffic, request.peer)
+        call = outlet.call = LocalCall(outlet, head, self._traffic, request)
         if head.timeout and head.timeout < _INSTANT:
             call.expire()
             return await outlet.response

@@ -7,22 +7,29 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from kvorum.common.errors import Report
+from kvorum.common.h2.server.budget import Account
 from kvorum.common.h2.server.http import ResponseWriter
-from kvorum.member.api.gateway.shares import Shares
+from kvorum.member.api.shares import Shares
 
 MOST_UNREAD: Final = 64 * 1024
 """While more bytes than this wait for the client, no more JSON is created."""
+_MESSAGE_OVERHEAD: Final = 1024  # the bytes of the iterators for a waiting message
 
 
 class Output:
     """The body of a response. Data is held back until `open` is called.
 
-    ``client`` identifies whose share of the event loop's time is used. ``report`` receives
-    exceptions that the client did not cause. ``on_drained`` is called whenever everything was
-    written.
+    ``client`` identifies whose share of the event loop's time is used, and ``account`` whose
+    memory. ``report`` receives exceptions that the client did not cause. ``on_drained`` is called
+    whenever everything was written. A message needs ``copies`` times its size while it is
+    converted.
     """
 
-    def __init__(self, shares: Shares, client: object, report: Report) -> None:
+    def __init__(
+        self, shares: Shares, client: object, account: Account, report: Report, *, copies: int = 1
+    ) -> None:
+        self._copies = copies
+        self._account = account
         self.on_drained: Callable[[], None] | None = None
         self.answer: ResponseWriter | None = None
         self._shares = shares
@@ -46,6 +53,7 @@ class Output:
         if not (self._ended or self._aborted):
             self._waiting.append((size, parts))
             self._size += size
+            self._account.buffer(size * self._copies + _MESSAGE_OVERHEAD)
             self._go_on()
 
     def end(self) -> None:
@@ -62,6 +70,7 @@ class Output:
 
     def drop(self) -> None:
         """Discard everything that was not written, because the client has disconnected."""
+        self._account.buffer(-self._size * self._copies - len(self._waiting) * _MESSAGE_OVERHEAD)
         self._waiting.clear()
         self._size = 0
 
@@ -96,6 +105,7 @@ class Output:
             if data is None:
                 self._waiting.popleft()
                 self._size -= size
+                self._account.buffer(-size * self._copies - _MESSAGE_OVERHEAD)
             elif data:
                 answer.write(data)
             return True

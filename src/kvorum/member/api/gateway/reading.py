@@ -55,6 +55,15 @@ class Largest(NamedTuple):
     steps: int
 
 
+def memory_for(body: bytes) -> int:
+    """Return the bytes that reading a body needs for its text and the values in it. A single emoji
+    makes every character of a text take four bytes, and such a string is
+    copied more often."""
+    if len(body) <= AT_ONCE:
+        return 0
+    return len(body) * (2 if body.isascii() else 16)
+
+
 class Messages:
     """Reads consecutive messages of one type from a text."""
 
@@ -75,7 +84,7 @@ class Messages:
             self._text = body.decode()
         except UnicodeDecodeError as error:
             raise JsonError(f"invalid UTF-8: {error}") from None
-        self.size = len(body)
+        self.memory = memory_for(body)
 
     def next(self) -> bytes | None:
         """Return the next message, encoded. Return None if another call is needed to complete it,

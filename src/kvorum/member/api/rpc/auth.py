@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 from kvorum.common import errors
 from kvorum.common.errors import EtcdError
 from kvorum.common.h2.server import Call
+from kvorum.common.h2.server.budget import SMALL
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.rounds import client_of
 from kvorum.member.api.rpc.unary import answer_while_wanted
@@ -90,6 +91,7 @@ class AuthService:
     def authenticate(self, call: Call, request: pb.AuthenticateRequest) -> None:
         # Checking a password is slow by design (bcrypt), so it is skipped if the client has
         # disconnected.
+        call.retain_request(may_refuse=request.ByteSize() > SMALL)
         answer_while_wanted(self._server.tasks, call, self._authenticate(call, request))
 
     async def _authenticate(self, call: Call, request: pb.AuthenticateRequest) -> None:

@@ -160,4 +160,4 @@ class _Timing:
         except DecodeError:
             # The request is invalid, and etcd does not measure such calls either.
             return
-        warn_late(Late(call, seconds, request, call.answer))  # type: ignore[attr-defined]
+        warn_late(Late(call, seconds, request, call.answer or call.sent))  # type: ignore[attr-defined]

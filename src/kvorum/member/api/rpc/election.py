@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Final
 
 from kvorum.common import errors
@@ -13,7 +12,7 @@ from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import mvccpb
 from kvorum.common.pb import v3electionpb as electionpb
 from kvorum.member.api.rpc.queues import AwaitedChanges, Place, Queues, carry_out, made_at, oldest
-from kvorum.member.api.rpc.unary import one_request
+from kvorum.member.api.rpc.unary import one_request, until_writable
 from kvorum.member.server.server import Server
 
 NO_LEADER: Final = "election: no leader"
@@ -22,8 +21,6 @@ EXPIRED: Final = "election: session is expired"
 """The error for a candidate whose key was deleted because its lease expired. etcd reports such a
 candidate as the leader."""
 NO_KEY: Final = '"leader" field must be provided'
-BACKLOG: Final = 1024 * 1024
-"""While more bytes than this are unsent, an observer does not receive further changes."""
 
 
 class ElectionService:
@@ -42,7 +39,7 @@ class ElectionService:
     async def _campaign(self, call: Call, request: electionpb.CampaignRequest) -> None:
         queues = self._queues
         place = await queues.enter(call, request.name, request.lease, request.value)
-        if place.value != request.value and not await self._put(call, place, request.value):
+        if place.is_outdated and not await self._put(call, place, request.value):
             call.fail(Code.UNKNOWN, EXPIRED)
             return
         if await queues.until_first(call, place) is None:
@@ -124,26 +121,35 @@ class ElectionService:
     async def _observe(self, call: Call, prefix: bytes) -> None:
         """Send the value of each leader, and each change of it. As in etcd, an observer without
         read permission gets the end of the stream instead of an error."""
-        writable = asyncio.Event()
-        call.on_writable = writable.set
         try:
             while not call.done:
-                found = await self._queues.read(call, oldest(prefix))
-                header = found.header
-                if found.kvs:
-                    call.send(_told(header, found.kvs[0]))
-                with AwaitedChanges(self._server) as changes:
-                    if not found.kvs:
-                        changes.watch(prefix, header.revision + 1, end=end_of(prefix))
+                key, revision = await self._send_leader(call, prefix)
+                with AwaitedChanges(self._server, call) as changes:
+                    if not key:
+                        changes.watch(prefix, revision + 1, end=end_of(prefix))
                         await changes.next()
                         continue
-                    changes.watch(found.kvs[0].key, header.revision + 1)
+                    changes.watch(key, revision + 1)
                     while await self._pass_on(call, changes):
-                        while call.backlog > BACKLOG and not call.done:
-                            writable.clear()
-                            await writable.wait()
+                        pass
+        except errors.MemoryBudgetExhausted as error:
+            call.fail(error.code, error.message)
         except EtcdError:
             call.finish()
+
+    async def _send_leader(self, call: Call, prefix: bytes) -> tuple[bytes, int]:
+        """Send the current leader once there is room for it. Return its key, which is empty if
+        there is no leader, and the revision of the read."""
+        while True:
+            found = await self._queues.read(call, oldest(prefix))
+            if not found.kvs:
+                return b"", found.header.revision
+            size = found.ByteSize()
+            if call.writable(size):
+                call.send(_told(found.header, found.kvs[0]))
+                return found.kvs[0].key, found.header.revision
+            del found
+            await until_writable(call, size)
 
     async def _pass_on(self, call: Call, changes: AwaitedChanges) -> bool:
         """Send the leader's next value. Return False if it is no longer the leader."""

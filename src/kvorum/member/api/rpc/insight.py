@@ -48,6 +48,7 @@ class InsightService:
 
     def forward(self, call: Call, request: Message) -> None:
         """Handle a method that the sidecar answers (`sidecar.insight.insight`)."""
+        call.retain_request()
         answer_while_wanted(self._server.tasks, call, self._answer(call, request))
 
     async def _answer(self, call: Call, request: Message) -> None:
@@ -58,6 +59,7 @@ class InsightService:
     def visit(self, call: Call, request: pb.VisitRequest) -> None:
         """Checking a password is slow by design, so it is skipped if the client has
         disconnected."""
+        call.retain_request()
         answer_while_wanted(self._server.tasks, call, self._let_in(call, request))
 
     async def _let_in(self, call: Call, request: pb.VisitRequest) -> None:

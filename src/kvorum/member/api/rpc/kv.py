@@ -9,16 +9,20 @@ from typing import Final
 
 from kvorum.common import errors, failpoint
 from kvorum.common.errors import EtcdError
+from kvorum.common.failures import log_failure
 from kvorum.common.h2.server import Call
+from kvorum.common.h2.server.budget import SMALL
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb.wire import delimited, int64_field
+from kvorum.common.rounds import client_of
 from kvorum.common.types import LeaseID, Revision
 from kvorum.member.api.rpc.unary import one_request
+from kvorum.member.api.shares import Shares
 from kvorum.member.backend import CorruptRecord
 from kvorum.member.ipc.observed import HEAVY
 from kvorum.member.mvcc.kv import key_of
 from kvorum.member.mvcc.reading import LargeRead, Moment
-from kvorum.member.server.consensus.proposer import Caller, fail
+from kvorum.member.server.consensus.proposer import Caller, break_off, fail
 from kvorum.member.server.consensus.reads import Run
 from kvorum.member.server.kv.operations import (
     DELETE,
@@ -48,7 +52,7 @@ from kvorum.member.server.kv.refusals import (
     TooManyAttached,
     most_steps,
 )
-from kvorum.member.server.kv.times import NOT_ASKED, ReadTimes, ReplyBytes, TimedCaller
+from kvorum.member.server.kv.times import NOT_ASKED, ReadTimes, ReplyBytes
 from kvorum.member.server.kv.txn import execute_read_txn
 from kvorum.member.server.kv.validate import (
     check_delete,
@@ -65,8 +69,6 @@ at most 32,768 such keys in the log ahead of other clients, which take about 20 
 FIRST_CHUNK: Final = 10
 """Number of pairs in the first chunk of a RangeStream. The size of later chunks grows towards
 ``--max-request-bytes``."""
-BACKLOG: Final = 4 * 1024 * 1024
-"""While more bytes than this are unsent, a RangeStream waits for its client."""
 
 
 def _first_key(steps: Steps) -> bytes:
@@ -76,6 +78,12 @@ def _first_key(steps: Steps) -> bytes:
         if key:
             return bytes(key)
     return b""
+
+
+def _fits(caller: Caller, size: int) -> bool:
+    """Whether the memory budget has room for a response now. Otherwise, it must be read again as a
+    long one, which waits."""
+    return size <= SMALL or not isinstance(caller, Call) or caller.account.has_spare_room(size)
 
 
 def _retry_after_repair(
@@ -104,6 +112,7 @@ class KVService:
         self._late = server.upkeep.late
         self._late_after = self._late.limit
         self.times = ReadTimes(server.telemetry.server)
+        self.shares = Shares(server.loop)
         self._long_reads = server.state.long_reads
         self._auth = server.state.auth
         self._callers = server.users.callers
@@ -154,8 +163,9 @@ class KVService:
             # The size of the values becomes known only while reading. Nothing was sent yet, so
             # start again, in parts. Reads in parts also wait for the repair of damaged records.
             except (LargeRead, CorruptRecord):
-                pass
-            else:
+                self._answer_long(request, call, began or perf_counter(), waited)
+                return
+            if _fits(call, len(body)):
                 message = self._header.field(revision) + body
                 call.reply(message)
                 seconds = times.answered(began, end, waited)
@@ -176,12 +186,11 @@ class KVService:
             seconds = self.times.answered(began, request.range_end or b"\0", waited)
             if seconds > self._late_after:
                 self._late.add(call, seconds, request, answer, waited=waited)
-            size = len(answer) if isinstance(answer, bytes) else sum(map(len, answer))
+            size = answer if isinstance(answer, int) else len(answer)
             if size >= HEAVY:
                 self._sampler.heavy(call, "/etcdserverpb.KV/Range", request.key, size)
 
-        caller = TimedCaller(call, ended)
-        self._long_reads.answer(caller, lambda moment: self._walk(request, moment))
+        self._long_reads.answer(call, lambda moment: self._walk(request, moment), ended=ended)
 
     def _walk(self, request: pb.RangeRequest, moment: Moment) -> Walk:
         store = self._store
@@ -198,6 +207,8 @@ class KVService:
             check_put(request)
             if request.lease:
                 self._check_lease(request)
+            if request.ignore_value:
+                call.reserve(self._store.size_of(request.key))
         if len(message) >= HEAVY:
             self._sampler.heavy(call, "/etcdserverpb.KV/Put", request.key, len(message))
         self._proposer.propose("put", request, call)
@@ -227,6 +238,8 @@ class KVService:
         for kind, step, _ in steps:
             if kind == PUT and step.lease:
                 self._check_lease(step)
+            if kind == PUT and step.ignore_value:
+                call.reserve(self._store.size_of(step.key))
         if len(message) >= HEAVY:
             self._sampler.heavy(call, "/etcdserverpb.KV/Txn", _first_key(steps), len(message))
         if not is_read_only(steps):
@@ -244,6 +257,8 @@ class KVService:
             if self._auth.enabled:
                 self._callers.check_read("txn", steps, call)
             body = execute_read_txn(self._store, steps)
+            if not _fits(call, len(body) if isinstance(body, bytes) else body.memory):
+                body = execute_read_txn(self._store, steps, at_once=0)
         except EtcdError as error:
             fail(call, error)
             ended(b"")
@@ -256,7 +271,7 @@ class KVService:
                 call.reply(message)
                 ended(message)
             else:
-                self._long_reads.finish(TimedCaller(call, ended), body, was_applied=False)
+                self._long_reads.finish(call, body, was_applied=False, ended=ended)
 
     def compact(self, call: Call, request: pb.CompactionRequest, message: bytes) -> None:
         caller = _PhysicalCompaction(call, self._server) if request.physical else call
@@ -330,10 +345,12 @@ class _RangeStream:
         self._request = request
         self._total = request.limit if request.limit > 0 else 1 << 62
         self._sent = 0
+        self._chunk_size = 0  # of the next chunk, as far as it is known
         self._revision = Revision(0)
         # The auth revision at which the caller was checked, or 0 if authentication is disabled.
         self._admitted = 0
-        self._rest = failpoint.Rest(lambda: self._run(self._send_some))
+        self._rest = failpoint.Rest(self._resume)
+        self._is_scheduled = False
 
     def start(self) -> None:
         if not self._call.done:
@@ -348,8 +365,8 @@ class _RangeStream:
             self._service.answer_range(request, _OneMessage(self._call), NOT_ASKED)
             return
         request.limit = min(FIRST_CHUNK, self._total)
-        self._call.on_writable = lambda: self._run(self._send_some)
-        self._send_some()
+        self._call.on_writable = self._resume
+        self._send_next()
 
     def _run(self, step: object) -> None:
         try:
@@ -360,19 +377,31 @@ class _RangeStream:
             _retry_after_repair(self._server, damage, self._call, self._resume)
 
     def _resume(self) -> None:
-        self._run(self._send_some)
+        """Send the next chunk when it is this client's turn."""
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._service.shares.add(client_of(self._call), self)
 
-    def _send_some(self) -> None:
-        while self._call.backlog < BACKLOG and not self._call.done:
-            if failpoint.active and self._rest.holds("beforeRangeStreamChunk"):
-                return
-            if self._send_chunk():
-                self._call.on_writable = None
-                self._call.finish()
-                return
+    def step(self) -> bool:
+        self._is_scheduled = False
+        self._run(self._send_next)
+        return False  # the client's other streams come first
+
+    def fail(self, error: Exception) -> None:
+        break_off(self._call, "a RangeStream", error, log_failure)
+
+    def _send_next(self) -> None:
+        if not self._call.writable(self._chunk_size):
+            return
+        if failpoint.active and self._rest.holds("beforeRangeStreamChunk"):
+            return
+        if self._send_chunk():
+            self._call.finish()
+        else:
+            self._resume()
 
     def _send_chunk(self) -> bool:
-        """Send the next chunk. Return whether it was the last."""
+        """Send the next chunk, unless it is too large for now. Return whether it was the last."""
         if self._admitted and self._admitted != self._state.auth.revision:
             raise errors.AuthOldRevision
         request = self._request
@@ -388,6 +417,9 @@ class _RangeStream:
             times.failed(began, NOT_ASKED)
             raise
         times.answered(began, request.range_end, NOT_ASKED)
+        self._chunk_size = sum(map(len, kvs))
+        if not self._call.writable(self._chunk_size):
+            return False
         if not self._revision:
             # The first chunk may be from the newest revision. All later ones must be from the same
             # revision.

@@ -14,7 +14,7 @@ from kvorum.member.api.rpc.unary import parse_stream_message
 from kvorum.member.auth import check_known
 from kvorum.member.lease.lessor import CheckpointFirst, LeaseExpired, NotPrimary
 from kvorum.member.server.kv.quota import LEASE_COST
-from kvorum.member.server.kv.ranges import MANY, Walk
+from kvorum.member.server.kv.ranges import MANY, Parts, Walk
 from kvorum.member.server.server import Server
 
 _POSITIVE = (1 << 63) - 1  # a mask, because members generate only positive lease ids, like etcd
@@ -137,13 +137,13 @@ class LeaseService:
     def _list(self, reader: Call | None) -> Walk:
         """Iterate over all leases, in steps. If ``reader`` is set, raise an error unless it has
         read permission for the keys of every lease."""
-        parts = []
+        parts: Parts = []
         for ids in self._lessor.leases(MANY):
             if reader is not None:
                 for lease in ids:
                     yield from self._check_keys(lease, reader)
             parts.append(b"".join(delimited(2, int64_field(1, lease)) for lease in ids))
-            yield None
+            yield len(parts[-1])
         return parts
 
     def _check_keys(self, lease: LeaseID, reader: Call) -> Iterator[None]:

@@ -11,17 +11,19 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final, NamedTuple, Self
 
 from kvorum.common.errors import Code, EtcdError, OutOfTime
 from kvorum.common.h2.server import Call
+from kvorum.common.h2.server.budget import SMALL
 from kvorum.common.keyranges import end_of
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import Principal
 from kvorum.member.api.rpc.kv import KVService
 from kvorum.member.api.rpc.unary import answer_while_wanted
-from kvorum.member.server.consensus.awaited import Awaited, until_fresh
-from kvorum.member.server.consensus.proposer import Ignored
+from kvorum.member.server.consensus.awaited import Awaited
+from kvorum.member.server.consensus.proposer import Ignored, fail
 from kvorum.member.server.kv.operations import take_apart
 from kvorum.member.server.kv.quota import txn_cost
 from kvorum.member.server.server import Server
@@ -29,22 +31,20 @@ from kvorum.member.server.server import Server
 LEASE_SECONDS: Final = 60
 """The TTL, in seconds, of the lease that is granted if a client does not specify one. As in etcd,
 the member does not renew it: unless the client does, its key is deleted after this time."""
-MAX_EVENTS: Final = 100
-"""Number of watch responses that may wait here. Beyond that, the watch pauses, and later reads from
-the history what it missed."""
 
 _POSITIVE: Final = (1 << 63) - 1
 
 
 class Place(NamedTuple):
-    """A key in a queue. ``revision`` is its creation revision."""
+    """A key in a queue. ``revision`` is its creation revision. ``is_outdated`` means that the key
+    already existed, with another value."""
 
     prefix: bytes
     key: bytes
     lease: int
     revision: int
     header: pb.ResponseHeader
-    value: bytes = b""
+    is_outdated: bool = False
     is_first: bool = False
 
 
@@ -63,7 +63,7 @@ class Queues:
         lease = lease or await self._grant(call)
         prefix = name + b"/"
         key = prefix + b"%x" % lease
-        first = pb.RequestOp(request_range=oldest(prefix))
+        first = pb.RequestOp(request_range=oldest(prefix, keys_only=True))
         request = pb.TxnRequest(
             compare=[made_at(key, 0)],
             success=[pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, lease=lease))],
@@ -79,21 +79,24 @@ class Queues:
 
         answer = await self.commit(call, request, undo=undo)
         mine, others = answer.responses
-        revision = answer.header.revision
+        revision, is_outdated = answer.header.revision, False
         if not answer.succeeded:
             (found,) = mine.response_range.kvs
-            revision, value = found.create_revision, found.value
+            revision, is_outdated = found.create_revision, found.value != value
         kvs = others.response_range.kvs
         is_first = not kvs or kvs[0].create_revision == revision
-        return Place(prefix, key, lease, revision, answer.header, value, is_first)
+        # A copy, because a part of a message keeps all of it in memory.
+        header = pb.ResponseHeader.FromString(answer.header.SerializeToString())
+        return Place(prefix, key, lease, revision, header, is_outdated, is_first)
 
     async def until_first(self, call: Call, place: Place) -> pb.ResponseHeader | None:
         """Wait until the place is the first. Return None if its key was deleted, for example
         because its lease expired. If the call ends in the meantime, the place is given up."""
-        if place.is_first:
-            return place.header
         try:
-            return await self._until_first(call, place)
+            header = place.header if place.is_first else await self._until_first(call, place)
+            if call.is_disconnected:
+                raise asyncio.CancelledError  # as it would be in a later turn
+            return header
         except BaseException:
             self.leave(call, place.key)
             raise
@@ -103,12 +106,12 @@ class Queues:
             # The order matters. A deleted key before this one never comes back, but this key itself
             # may be deleted between the two reads.
             before = await self.read(call, _newest_before(place))
-            own = await self.read(call, pb.RangeRequest(key=place.key))
+            own = await self.read(call, pb.RangeRequest(key=place.key, keys_only=True))
             if not own.kvs or own.kvs[0].create_revision != place.revision:
                 return None
             if not before.kvs:
                 return own.header
-            with AwaitedChanges(self._server) as changes:
+            with AwaitedChanges(self._server, call) as changes:
                 for key in (place.key, before.kvs[0].key):
                     # Start at the first revision after the read, so that no deletion is missed in
                     # between.
@@ -142,14 +145,22 @@ class Queues:
 
     async def read(self, call: Call, request: pb.RangeRequest) -> pb.RangeResponse:
         """Read a range with a linearizable read and the caller's permissions."""
-        server = self._server
-        await until_fresh(server.consensus.reads)
-        if server.state.auth.enabled:
-            server.users.callers.check_read("range", request, call)
-        answer = Awaited()
-        # The waiting time is not part of this method's metrics, so it is 0.0 here.
-        self._kv.answer_range(request, answer, 0.0)
+        answer = _Answer(call.principal, peer=call.peer)
+        # It runs among the other reads, which have a limited time in each turn of the event loop.
+        self._server.consensus.reads.read(partial(self._read_now, call), request, answer)
         return pb.RangeResponse.FromString(await answer)
+
+    def _read_now(self, call: Call, request: pb.RangeRequest, answer: _Answer) -> None:
+        if answer.done:
+            return
+        try:
+            if self._server.state.auth.enabled:
+                self._server.users.callers.check_read("range", request, call)
+        except EtcdError as error:
+            fail(answer, error)
+        else:
+            # The waiting time is not part of this method's metrics, so it is 0.0 here.
+            self._kv.answer_range(request, answer, 0.0)
 
     def _principal(self, call: Call) -> Principal:
         """Return the caller's current identity, because users may have changed since the call
@@ -171,24 +182,33 @@ class BrokenOff(Exception):
 
 
 class AwaitedChanges:
-    """Watches keys, and lets a coroutine wait for their changes."""
+    """Watches keys for a call, and lets a coroutine wait for their changes. These arrive only while
+    the call could send them on. Otherwise, they are read from the history later."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: Server, call: Call) -> None:
+        self._call = call
         self._arrived = asyncio.Event()
         self._messages: deque[bytes] = deque()
+        self._size = 0
+        self._retained = 0
         self._broken_off = False
         self._stream = server.state.hub.stream(self)
+        call.on_writable = self._stream.on_writable
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self._stream.close()
+        self._messages.clear()
+        self._call.on_writable = None
+        self._call.release(self._retained)
 
     def watch(
         self, key: bytes, start: int, *, end: bytes = b"", only_deletes: bool = False
     ) -> None:
-        """Start watching, including the changes of revision ``start``."""
+        """Start watching, including the changes of revision ``start``. Raises
+        errors.MemoryBudgetExhausted."""
         filters = [pb.WatchCreateRequest.NOPUT] if only_deletes else []
         self._stream.create(
             pb.WatchCreateRequest(key=key, range_end=end, start_revision=start, filters=filters)
@@ -205,6 +225,7 @@ class AwaitedChanges:
             response = pb.WatchResponse.FromString(self._messages.popleft())
             # The hub pauses when too many messages wait here. Let it continue.
             if not self._messages:
+                self._size = 0
                 self._stream.on_writable()
             # Other responses only confirm that a watch was created.
             if response.events or response.canceled:
@@ -214,10 +235,19 @@ class AwaitedChanges:
 
     def send(self, message: bytes) -> None:
         self._messages.append(message)
+        self._size += len(message)
         self._arrived.set()
 
-    def writable(self) -> bool:
-        return len(self._messages) < MAX_EVENTS
+    def writable(self, size: int) -> bool:
+        return self._size < SMALL and self._call.writable(size)
+
+    def retain(self, size: int) -> str | None:
+        self._call.retain(size)
+        self._retained += size
+        return None
+
+    def release(self, size: int) -> None:
+        """Do nothing, because watches are never canceled one by one."""
 
     def break_off(self) -> None:
         self._broken_off = True
@@ -235,6 +265,11 @@ class _Answer(Awaited):
         self.peer = peer
         self._undo = undo
         self._message: bytes | None = None
+
+    @property
+    def done(self) -> bool:
+        """Whether nothing waits for the response any more, so that a read can be skipped."""
+        return self.abandoned
 
     def reply(self, message: bytes) -> None:
         if self.abandoned and self._undo is not None:
@@ -272,12 +307,13 @@ def made_at(key: bytes, revision: int) -> pb.Compare:
     )
 
 
-def oldest(prefix: bytes) -> pb.RangeRequest:
+def oldest(prefix: bytes, *, keys_only: bool = False) -> pb.RangeRequest:
     """Return a request for the oldest key below a prefix, whose owner has its turn."""
     return pb.RangeRequest(
         key=prefix,
         range_end=end_of(prefix),
         limit=1,
+        keys_only=keys_only,
         sort_order=pb.RangeRequest.ASCEND,
         sort_target=pb.RangeRequest.CREATE,
     )
@@ -285,7 +321,7 @@ def oldest(prefix: bytes) -> pb.RangeRequest:
 
 def _newest_before(place: Place) -> pb.RangeRequest:
     """Return a request for the key that a place has to wait for: the newest one before it."""
-    request = oldest(place.prefix)
+    request = oldest(place.prefix, keys_only=True)
     request.sort_order = pb.RangeRequest.DESCEND
     request.max_create_revision = place.revision - 1
     return request

@@ -14,6 +14,7 @@ from kvorum.member.api.rpc.kv import KVService
 from kvorum.member.api.rpc.lease import LeaseService
 from kvorum.member.api.rpc.unary import unary
 from kvorum.member.api.rpc.watch import WatchService
+from kvorum.member.server.kv.refusals import most_steps
 from kvorum.member.server.server import Server
 from kvorum.member.server.tasks import Tasks
 
@@ -100,7 +101,7 @@ def build_methods(server: Server, health: HealthService) -> dict[str, Method]:
         is_loaded = rpc.service in _LOADED_AT_START
         handler = rpc.handler(services) if is_loaded else _on_demand(rpc, services, server.tasks)
         if rpc.kind is MethodKind.UNARY:
-            methods[path] = unary(rpc.request, handler)
+            methods[path] = unary(rpc.request, handler, most_steps(server.config.max_txn_ops))
         else:
             methods[path] = Method(handler, streaming=True)
     return methods

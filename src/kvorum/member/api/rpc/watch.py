@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from time import perf_counter
-from typing import Final
 
 from kvorum.common.errors import Code, EtcdError
 from kvorum.common.h2.server import Call
@@ -14,11 +13,6 @@ from kvorum.member.server.consensus.proposer import fail
 from kvorum.member.server.kv.touches import NO_LEASE, Touch
 from kvorum.member.server.server import Server
 
-BACKLOG: Final = 1024 * 1024
-"""Maximum unsent bytes of a watch stream. Beyond that, its watches pause, and later read what they
-missed from the history. This is enough for a burst, and small enough that ten thousand slow clients
-fit into memory."""
-
 
 class _Sink:
     """Connects the gRPC call of a watch to the hub that finds its events."""
@@ -27,8 +21,18 @@ class _Sink:
         self.call = call
         self.send = call.send
 
-    def writable(self) -> bool:
-        return self.call.backlog < BACKLOG
+    def writable(self, size: int) -> bool:
+        return self.call.writable(size)
+
+    def retain(self, size: int) -> str | None:
+        try:
+            self.call.retain(size)
+        except EtcdError as error:
+            return error.message
+        return None
+
+    def release(self, size: int) -> None:
+        self.call.release(size)
 
     def break_off(self) -> None:
         self.call.fail(

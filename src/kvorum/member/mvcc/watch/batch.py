@@ -9,7 +9,7 @@ from typing import TypeAlias
 from kvorum.common.types import Revision
 from kvorum.member.mvcc.kv import create_and_version
 from kvorum.member.mvcc.reading import Change
-from kvorum.member.mvcc.watch.types import NO_DELETE, NO_PUT, PREV_KV, HeaderField
+from kvorum.member.mvcc.watch.types import NO_DELETE, NO_PUT, PREV_KV, HeaderField, WatchLimits
 from kvorum.member.mvcc.watch.wire import delete_event, put_event, put_event_with_prev
 
 TOMBSTONE_KEY_SIZE = 18
@@ -25,6 +25,9 @@ class Response:
 
     ``front`` is the encoded header field. ``events`` contains the encoded events, and ``tail`` the
     same bytes joined together. ``first`` is the revision of the first event.
+
+    A response without events is a placeholder for those from ``first`` on, which were too large to
+    be encoded now. If ``is_too_large`` is set, they can never be.
     """
 
     def __init__(self, front: bytes, events: list[bytes], first: int) -> None:
@@ -32,6 +35,7 @@ class Response:
         self.events = events
         self.tail = events[0] if len(events) == 1 else b"".join(events)
         self.first = first
+        self.is_too_large = False
 
 
 class EventBatch:
@@ -39,6 +43,7 @@ class EventBatch:
 
     An event is encoded when it is first needed, and at most twice: with and without the previous
     value. Responses are cached by the kind of watcher and the changes that they contain.
+    ``size`` counts the bytes that were encoded.
     """
 
     def __init__(
@@ -48,12 +53,14 @@ class EventBatch:
         *,
         header: HeaderField,
         previous: Previous,
-        limit: int,
+        limits: WatchLimits,
     ) -> None:
         self._changes = changes
         self._header = header
         self._previous = previous
-        self._limit = limit
+        self._limits = limits
+        self._limit = limits.response_bytes
+        self.size = 0
         self._events: dict[int, bytes] = {}  # by position in the batch << 1 | PREV_KV
         self._cache: dict[object, list[Response]] = {}
         self.last = last
@@ -77,6 +84,8 @@ class EventBatch:
         known = self._cache.get(key)
         if known is None:
             known = self._cache[key] = self._build(kind, places)
+            for response in known:
+                self.size += len(response.tail)
         return known
 
     def _build(self, kind: int, places: Sequence[int]) -> list[Response]:
@@ -89,10 +98,44 @@ class EventBatch:
         first = self.rev(places[0])
         if len(places) == 1:  # by far the most common case
             return [Response(self.front, [self._event(places[0], prev_kv)], first)]
-        events = [self._event(i, prev_kv) for i in places]
+        if not prev_kv:
+            return self._pack([self._event(i, 0) for i in places], places, self.front)
+        # Previous values can be far larger than the changes, such as those of deleted keys.
+        limits = self._limits
+        events: list[bytes] = []
+        size = checked = 0
+        for at, place in enumerate(places):
+            if size > limits.slice_bytes:
+                rev = self.rev(place)
+                if rev != self.rev(places[at - 1]):
+                    return self._until(rev, events, places)
+                checked = checked or size
+                if size - checked > limits.revision_bytes:
+                    return self._until(rev, events, places, is_too_large=True)
+            events.append(self._event(place, PREV_KV))
+            size += len(events[-1])
+        return self._pack(events, places, self.front)
+
+    def _until(
+        self, rev: int, events: list[bytes], places: Sequence[int], *, is_too_large: bool = False
+    ) -> list[Response]:
+        """Return the responses for the events before ``rev``, and a placeholder for the rest."""
+        rest = Response(b"", [], rev)
+        rest.is_too_large = is_too_large
+        before = [place for place in places if self.rev(place) < rev]
+        if is_too_large:
+            self.size += sum(map(len, events))
+            self._events.clear()
+        if not before:
+            return [rest]
+        front = self._header(Revision(self.rev(before[-1])))
+        return [*self._pack(events[: len(before)], before, front), rest]
+
+    def _pack(self, events: list[bytes], places: Sequence[int], front: bytes) -> list[Response]:
+        """Return the responses with these events. The last one gets the header ``front``."""
         if sum(map(len, events)) <= self._limit:
-            return [Response(self.front, events, first)]
-        return self._split(events, [self.rev(i) for i in places])
+            return [Response(front, events, self.rev(places[0]))]
+        return self._split(events, [self.rev(i) for i in places], front)
 
     def _dropped_by(self, i: int) -> int:
         """Return the filter that excludes the change at position ``i``."""
@@ -117,7 +160,7 @@ class EventBatch:
             return put_event(change[2])
         return put_event_with_prev(change[2], prev)
 
-    def _split(self, events: list[bytes], revs: list[int]) -> list[Response]:
+    def _split(self, events: list[bytes], revs: list[int], last_front: bytes) -> list[Response]:
         """Split the events into several responses.
 
         Only a single revision can exceed the limit. Each response ends with the last event of a
@@ -137,7 +180,7 @@ class EventBatch:
         responses = []
         for start, stop in pairwise(cuts):
             last = stop == len(events)
-            front = self.front if last else self._header(Revision(revs[stop - 1]))
+            front = last_front if last else self._header(Revision(revs[stop - 1]))
             responses.append(Response(front, events[start:stop], revs[start]))
         return responses
 

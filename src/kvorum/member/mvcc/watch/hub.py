@@ -16,10 +16,12 @@ previous one ended.
 from __future__ import annotations
 
 import random
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Sequence
 
 from kvorum.common import failpoint
+from kvorum.common.errors import ResponseExceedsBudget
 from kvorum.common.instruments import Registry
 from kvorum.common.telemetry import MvccMetrics
 from kvorum.common.types import Revision
@@ -93,6 +95,7 @@ class WatchHub:
         self._wake = wake
         self._now = now
         self._chance = random.Random(seed)
+        self._step_bytes = 0  # how many more may be sent from the current batch
         self._begin_anew()
         self._metrics = metrics or MvccMetrics(Registry())
         self._metrics.watch_streams.follow(lambda: len(self.streams))
@@ -160,6 +163,9 @@ class WatchHub:
             # Use a copy, here and in `_deliver`, because a send may close streams and remove their
             # watchers.
             for crowd in tuple(spot.crowds):
+                if batch.size > self.limits.step_bytes:
+                    postponed += crowd.watchers
+                    continue
                 try:
                     responses = batch.responses(crowd.kind, places)
                 except CorruptRecord:
@@ -173,7 +179,7 @@ class WatchHub:
             if watcher.state is WatcherState.SYNCED:
                 self._synced.remove(watcher)
                 self._block(watcher, rev)
-        # A previous value is damaged. These read the batch from history once it is repaired.
+        # These read the batch from history: in later steps, or once a previous value is repaired.
         for watcher in postponed:
             if watcher.state is WatcherState.SYNCED:
                 self._synced.remove(watcher)
@@ -184,8 +190,8 @@ class WatchHub:
         self, changes: Sequence[Change], last: Revision, previous: Previous, header: HeaderField
     ) -> EventBatch:
         """Create a batch of events from ``changes``. ``previous`` finds the records before them."""
-        limit = self.limits.response_bytes
-        return EventBatch(changes, last, header=header, previous=previous, limit=limit)
+        self._step_bytes = self.limits.step_bytes
+        return EventBatch(changes, last, header=header, previous=previous, limits=self.limits)
 
     def _previous(self, change: Change) -> bytes | None:
         """Return the record at the revision before the change, as in etcd.
@@ -209,18 +215,19 @@ class WatchHub:
         """
         watchers = tuple(crowd.watchers)
         # In these rare cases, each watcher may receive a different part of the responses.
-        if len(responses) > 1 or crowd.kind & FRAGMENT or failpoint.active:
+        response = responses[0]
+        if len(responses) > 1 or not response.events or crowd.kind & FRAGMENT or failpoint.active:
             for watcher in watchers:
                 rest = self._send(watcher, responses)
                 if rest is not None:
                     refused.append((watcher, rest.first))
             return
-        response = responses[0]
         front, tail = response.front, response.tail
         whole = front + tail  # shared by all watchers with ID 0, which is the first ID of a stream
-        before = len(refused)
+        before, size = len(refused), len(whole)
         for watcher in watchers:
-            if watcher.writable():
+            if self._step_bytes > 0 and watcher.writable(size):
+                self._step_bytes -= size
                 id_field = watcher.id_field
                 watcher.send(front + id_field + tail if id_field else whole)
             else:
@@ -231,17 +238,22 @@ class WatchHub:
         self.event_total += sent * len(response.events)
 
     def _send(self, watcher: Watcher, responses: list[Response]) -> Response | None:
-        """Send responses until the sink is full.
+        """Send responses until the sink is full, or this step has sent enough.
 
         Return the first one that was not sent, or None.
         """
         for response in responses:
-            if not watcher.writable():
+            if response.is_too_large and watcher.writable(0):
+                self._cancel_too_large(watcher, response.first)
+                return response
+            size = len(response.tail)
+            if not size or self._step_bytes <= 0 or not watcher.writable(size):
                 return response
             # A delayed response is treated like one that the sink refused, and is read from history
             # again.
             if failpoint.active and watcher.stream.must_rest():
                 return response
+            self._step_bytes -= size
             front = response.front + watcher.id_field
             if watcher.kind & FRAGMENT:
                 for piece in fragments(front, response.events, self.limits.fragment_bytes):
@@ -251,6 +263,16 @@ class WatchHub:
             self.sent_total += 1
             self.event_total += len(response.events)
         return None
+
+    def _cancel_too_large(self, watcher: Watcher, rev: int) -> None:
+        """End a watch whose events at this revision do not fit into memory."""
+        if watcher.state not in (WatcherState.SYNCED, WatcherState.UNSYNCED):
+            return  # a send has closed its stream
+        self._take_out(watcher)
+        watcher.enter(WatcherState.COMPACTED)
+        self._end(watcher)
+        tail = cancel_tail(compact_rev=Revision(rev + 1), reason=ResponseExceedsBudget.message)
+        watcher.send(self._header(Revision(0)) + watcher.id_field + tail)
 
     # Where watchers are stored
 
@@ -291,8 +313,12 @@ class WatchHub:
         """Make a watcher wait until its sink is writable. It will then continue at ``next_rev``."""
         watcher.next_rev = next_rev
         watcher.enter(WatcherState.BLOCKED)
-        watcher.stream.blocked[watcher] = None
+        stream = watcher.stream
+        stream.blocked[watcher] = None
         self.blocked_total += 1
+        # If the hub has stopped and not the sink, nobody else would resume the stream.
+        if not (stream.ready or stream.resting) and stream.writable(0):
+            self.resume(stream)
 
     def _wake_future(self) -> None:
         """Move the watchers whose first revision has been reached, or is the next one."""
@@ -420,7 +446,7 @@ class WatchHub:
                 # read history first.
                 self._settle(watcher)
             room -= count
-            stream.ready = bool(stream.blocked) and stream.writable() and not stream.resting
+            stream.ready = bool(stream.blocked) and stream.writable(0) and not stream.resting
             if stream.ready:
                 self._ready.append(stream)
 
@@ -438,7 +464,7 @@ class WatchHub:
             if watcher.state is not WatcherState.UNSYNCED:
                 continue
             self._laggards.remove(watcher)
-            if watcher.writable():
+            if watcher.writable(0):
                 watcher.enter(WatcherState.COMPACTED)
                 self._end(watcher)
                 watcher.send(front + watcher.id_field + tail)
@@ -459,6 +485,8 @@ class WatchHub:
         touched = laggards.group.match(changes)
         try:
             for watcher in riders:
+                if self._step_bytes <= 0 or batch.size > limits.step_bytes:
+                    break
                 # A send to another watcher may have closed this watcher's stream.
                 if watcher.state is WatcherState.UNSYNCED:
                     self._ride(watcher, batch)
@@ -479,7 +507,8 @@ class WatchHub:
         """
         assert watcher.crowd is not None, f"watch {watcher.id} is in no group"
         assert watcher.next_rev <= batch.last, (watcher.next_rev, batch.last)
-        places = [i for i in watcher.crowd.spot.pending if batch.rev(i) >= watcher.next_rev]
+        places = watcher.crowd.spot.pending
+        places = places[bisect_left(places, watcher.next_rev, key=batch.rev) :]
         responses = batch.responses(watcher.kind, places) if places else []
         rest = self._send(watcher, responses)
         if watcher.state is not WatcherState.UNSYNCED:  # the send has closed its stream
@@ -523,7 +552,7 @@ class WatchHub:
             crowd = watcher.crowd
             if watcher.state is WatcherState.SYNCED and crowd is not None:
                 quiet = not watcher.was_sent and crowd.sent_rev <= watcher.progress_mark
-                if quiet and watcher.writable():
+                if quiet and watcher.writable(0):
                     watcher.send(self.front() + watcher.id_field)
             # Events sent from now on count for the next notification.
             watcher.was_sent = False

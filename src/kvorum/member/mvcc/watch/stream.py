@@ -87,12 +87,12 @@ class WatchStream:
         # As in etcd, an empty key means the lowest possible key.
         key = request.key or b"\0"
         reason = self._refusal(key, request)
+        watcher = Watcher(self, NO_WATCH, key, _end_of(request), kind=_kind_of(request))
+        reason = reason or self.sink.retain(watcher.memory)
         if reason is not None:
             self._reply(watch_id_field(NO_WATCH), cancel_tail(created=True, reason=reason))
             return
-        watcher = Watcher(
-            self, self._new_id(request), key, _end_of(request), kind=_kind_of(request)
-        )
+        watcher.id = self._new_id(request)
         watcher.id_field = watch_id_field(watcher.id)
         self.watchers[watcher.id] = watcher
         self._hub.admit(watcher, request.start_revision, notices=request.progress_notify)
@@ -135,6 +135,7 @@ class WatchStream:
         watcher = self.watchers.pop(id, None)
         if watcher is not None:
             self._hub.discard(watcher)
+            self.sink.release(watcher.memory)
             self._reply(watcher.id_field, CANCELED)
 
     def progress(self) -> None:
@@ -148,7 +149,7 @@ class WatchStream:
             return
         # This is a flag and not a queue, because a client that sends requests without reading must
         # not use up memory.
-        self._progress_wanted = not self.writable()
+        self._progress_wanted = not self.writable(0)
         if not self._progress_wanted:
             self.send(self._hub.front() + watch_id_field(NO_WATCH))
 
@@ -193,7 +194,7 @@ class WatchStream:
     def _reply(self, id_field: bytes, tail: bytes) -> None:
         """Reply to a request, even if the sink is full, because the request has already been
         completed."""
-        writable = self.writable()
+        writable = self.writable(0)
         self._unread = 0 if writable else self._unread + 1
         # Replies are sent even if the sink is full, so their number must be limited.
         if self._unread > self._hub.limits.control_backlog:

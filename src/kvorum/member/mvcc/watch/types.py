@@ -41,18 +41,28 @@ FRAGMENT: Final = 8
 Watchers of the same key or range and the same kind receive the same bytes.
 """
 
+WATCHER_MEMORY: Final = 768
+"""The bytes for a watcher that is the only one of its key."""
+
 
 class WatchSink(Protocol):
     """The part of the transport that accepts the responses of one Watch call.
 
-    ``send`` never blocks, refuses a message or raises an exception. ``writable`` becomes false when
-    too many bytes are waiting in the transport. When it becomes true again, call the stream's
-    ``on_writable``. If ``send`` finds that the connection is broken or its buffer is too full, it
-    can immediately close this stream and others. It must not call anything else.
+    ``send`` never blocks, refuses a message or raises an exception. ``writable`` says whether to
+    send a message of this size now. Once it was false, it stays so for all sizes until the
+    transport calls the stream's ``on_writable``. If ``send`` finds that the connection is broken or
+    its buffer is too full, it can immediately close this stream and others. It must not call
+    anything else.
     """
 
     def send(self, message: bytes) -> None: ...
-    def writable(self) -> bool: ...
+    def writable(self, size: int) -> bool: ...
+    def retain(self, size: int) -> str | None:
+        """Count the bytes of a new watch, or return why there is no memory for it."""
+
+    def release(self, size: int) -> None:
+        """Stop counting a watch. This is not called for the watches of a closed stream."""
+
     def break_off(self) -> None:
         """End the call with an error. The stream is closed."""
 
@@ -99,6 +109,12 @@ class WatchLimits(NamedTuple):
 
     This is etcd's --max-request-bytes (1.5 MiB) plus its overhead of 512 KiB.
     """
+    revision_bytes: int = 64 << 20
+    """The maximum size of one revision's events with their previous values. A watch that needs more
+    ends as if the revision was compacted, after which clients read the current state."""
+    step_bytes: int = 32 << 20
+    """How many bytes one batch of changes, or one step of catching up, encodes and sends. This
+    takes about 10 ms. The remaining watchers follow in later steps."""
     slice_changes: int = 1000
     """How many changes one step of catching up reads. This takes about 2 ms on the event loop."""
     slice_bytes: int = 4 << 20
@@ -175,6 +191,11 @@ class Watcher:
         self.lane = -1
         self.was_sent = False
         self.progress_mark = 0
+
+    @property
+    def memory(self) -> int:
+        """The bytes that the watcher needs."""
+        return WATCHER_MEMORY + len(self.key) + len(self.end or b"")
 
     def enter(self, state: WatcherState) -> None:
         """Record where the watcher is stored from now on, and update its stream's counters."""

@@ -20,7 +20,7 @@ from kvorum.member.server.consensus.proposer import (
 )
 from kvorum.member.server.kv.header import HeaderWriter
 from kvorum.member.server.kv.longreads import LongReads
-from kvorum.member.server.kv.times import WriteTimes
+from kvorum.member.server.kv.times import TimedCaller, WriteTimes
 from kvorum.member.server.kv.txn import Unfinished
 
 
@@ -70,7 +70,9 @@ class Answers:
     def _tell(self, caller: Caller, outcome: Outcome) -> None:
         """Send a response that is not a plain reply: an error, or a reply that takes long to
         read."""
-        if isinstance(outcome, Unfinished):
+        if isinstance(outcome, Unfinished) and isinstance(caller, TimedCaller):
+            self.long_reads.finish(caller.caller, outcome, ended=caller.ended)
+        elif isinstance(outcome, Unfinished):
             self.long_reads.finish(caller, outcome)
         elif isinstance(outcome, OverQuota):
             self.refuse_for_space(caller)

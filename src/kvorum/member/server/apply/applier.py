@@ -26,6 +26,7 @@ from kvorum.member.server.apply.entry_check import examine
 from kvorum.member.server.apply.v2request import apply_v2_request
 from kvorum.member.server.consensus.applied import REFUSED, Applied
 from kvorum.member.server.consensus.proposer import OVER_QUOTA, Proposal, Proposer
+from kvorum.member.server.kv.puts import PlainPut
 
 Authorize = Callable[[str, Any, Principal], None]
 """Called with a request's kind, the request, and the principal who made it. Raises an `EtcdError`
@@ -131,8 +132,9 @@ class Applier:
                 counts[kind] = counts.get(kind, 0) + 1
             self.index = entry.index
             self.term = entry.term
-            # A put is always fast, but a single deletion may scan all keys.
-            if proposal is not None and proposal.kind != "put" and perf_counter() >= until:
+            # A plain put is always fast. Others may copy megabytes, or scan all keys.
+            is_fast = proposal is None or isinstance(proposal.request, PlainPut)
+            if not is_fast and perf_counter() >= until:
                 break
         # Each request creates at most one new revision. This is checked once for the whole batch,
         # because a check per put would reduce the throughput.

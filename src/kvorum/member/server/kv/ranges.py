@@ -44,6 +44,7 @@ _ABOVE_ALL: Final = b"\xff"
 _CREATED: Final = attrgetter("create_revision")
 # Stored separately, because the protobuf library takes half a microsecond to look one up.
 _BY_KEY: Final = int(pb.RangeRequest.KEY)
+_BY_VALUE: Final = int(pb.RangeRequest.VALUE)
 _DESCENDING: Final = int(pb.RangeRequest.DESCEND)
 _SORT_KEYS: Final[dict[int, Callable[[mvccpb.KeyValue], Any]]] = {
     pb.RangeRequest.VERSION: attrgetter("version"),
@@ -53,11 +54,56 @@ _SORT_KEYS: Final[dict[int, Callable[[mvccpb.KeyValue], Any]]] = {
 
 LoadRecords = Callable[[Sequence[bytes]], list[bytes]]
 """Returns the records of some revisions, in the same order."""
-Parts = list[bytes]
-Walk = Generator[int | CorruptRecord | None, None, Parts]
+KEY_MEMORY: Final = 64
+"""The bytes for the revision of a key in a list."""
+_TUPLE_MEMORY: Final = 96  # for sorting, with a number or the overhead of a value
+
+
+class Records:
+    """A part of a response that consists of records. Its ``data`` can be dropped to save memory,
+    and read again when it is sent."""
+
+    def __init__(self, revs: list[RevKey], load: LoadRecords, prefix: bytes) -> None:
+        self._load = load
+        self._prefix = prefix
+        self._count = len(revs)
+        self._revs = b"".join(revs)  # only puts have records to show, so all are equally long
+        self.data = encode_kvs(load(revs), prefix)
+        self._size = len(self.data)
+
+    def __len__(self) -> int:
+        return self._size
+
+    @property
+    def memory(self) -> int:
+        """The bytes that it needs without its data."""
+        return len(self._revs) + 4 * KEY_MEMORY
+
+    def drop(self) -> None:
+        self.data = b""
+
+    def read(self) -> bytes:
+        """Return the data. Raises CorruptRecord."""
+        revs, size = self._revs, len(self._revs) // self._count
+        data = encode_kvs(
+            self._load([revs[at : at + size] for at in range(0, len(revs), size)]), self._prefix
+        )
+        assert len(data) == self._size, (len(data), self._size)
+        return data
+
+
+Parts = list[bytes | Records]
+Step = int | Records | CorruptRecord | None
+Walk = Generator[Step, None, Parts]
 """A generator that builds a response in steps, and returns its parts. After each step (a
-``yield``), other requests may read and write. If a step has made the response larger, it yields the
-number of bytes added. If it yields a `CorruptRecord`, the next step must wait for the repair."""
+``yield``), other requests may read and write. A step yields the `Records` that it has read, which
+the caller may drop, or else the number of bytes by which its memory has grown or shrunk. If it
+yields a `CorruptRecord`, the next step must wait for the repair."""
+
+
+def join_parts(parts: Parts) -> bytes:
+    """Return a whole response. Raises CorruptRecord."""
+    return b"".join([part if isinstance(part, bytes) else part.read() for part in parts])
 
 
 def retrying(read: Callable[[], Any]) -> Generator[CorruptRecord, None, Any]:
@@ -165,7 +211,7 @@ def _at_once(store: Store, request: pb.RangeRequest) -> tuple[bytes, Revision]:
         try:
             step = next(steps)
         except StopIteration as end:
-            return b"".join(end.value), store.rev
+            return join_parts(end.value), store.rev
         if isinstance(step, CorruptRecord):
             raise step
 
@@ -198,20 +244,32 @@ def _walk(
     room = limit + 1 if unordered else _NO_LIMIT
     count = 0
     runs: list[list[Any]] = []
+    memory = 0
+    by_value = request.sort_target == _BY_VALUE
     for revs in slices:
         # The count includes the whole range, regardless of the limit and the filters.
         count += len(revs)
         if room > 0 and not request.count_only:
             run: list[Any] = []
+            counted = 0
             for some in cut(iter(revs[:room]), records):
                 sortable: list[Any] = yield from retrying(partial(_sortable, request, some, load))
                 run += sortable
-                yield None
+                size = _memory_of(sortable, request.sort_target)
+                if by_value and len(run) > 2 * limit:  # the values of a slice can be gigabytes
+                    run = _in_order(request, run)
+                    size = _memory_of(run, request.sort_target) - counted
+                counted += size
+                yield size
             # Each run is sorted separately, because sorting everything at the end would take too
             # long for one step.
             runs.append(_in_order(request, run))
+            size = _memory_of(runs[-1], request.sort_target)
+            memory += size
             room -= len(revs)
-        yield None
+            yield size - counted
+        else:
+            yield None
     ordered = _merged(request, runs)
     wanted = cut(islice(ordered, limit), records)
     parts = yield from read_slowly(wanted, lambda revs: _shown(request, load(revs)))
@@ -219,7 +277,19 @@ def _walk(
     if next(ordered, None) is not None:
         parts.append(MORE)
     parts.append(int64_field(4, count))
+    yield -memory
     return parts
+
+
+def _memory_of(run: list[Any], target: int) -> int:
+    """Return the bytes that a result of `_sortable` needs."""
+    if target == _BY_KEY:
+        return len(run) * KEY_MEMORY
+    size = len(run) * (KEY_MEMORY + _TUPLE_MEMORY)
+    if target == _BY_VALUE:
+        for value, _ in run:
+            size += len(value)
+    return size
 
 
 def _sortable(request: pb.RangeRequest, revs: list[RevKey], load: LoadRecords) -> list[Any]:
@@ -279,7 +349,7 @@ def _shown(request: pb.RangeRequest, kvs: list[bytes]) -> list[bytes]:
         return kvs
     # For such a range, etcd reads the whole pairs and removes only the value at the end. So this
     # response includes the lease, unlike other responses without values.
-    by_value = request.sort_target == pb.RangeRequest.VALUE
+    by_value = request.sort_target == _BY_VALUE
     return list(map(_without_value_alone if by_value else without_value, kvs))
 
 
@@ -300,13 +370,14 @@ def read_slowly(
     """
     waiting: list[list[RevKey]] = []
     for revs in batches:
-        waiting.append(revs)
+        if revs:
+            waiting.append(revs)
         yield None
     parts: Parts = []
     while waiting:
-        records: list[bytes] = yield from retrying(partial(load, waiting.pop()))
-        parts.append(encode_kvs(records, prefix))
-        yield len(parts[-1])
+        part: Records = yield from retrying(partial(Records, waiting.pop(), load, prefix))
+        yield part
+        parts.append(part.data or part)
     parts.reverse()
     return parts
 

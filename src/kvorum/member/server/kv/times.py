@@ -11,7 +11,6 @@ from time import perf_counter
 from typing import Any, Final
 
 from kvorum.common.instruments import Histogram
-from kvorum.common.rounds import client_of
 from kvorum.common.telemetry import ServerMetrics
 from kvorum.common.types import Principal
 
@@ -22,8 +21,9 @@ NOT_ASKED: Final = -1.0
 """Replaces the waiting time of a range that is part of a larger request, and is not counted as a
 separate request."""
 
-ReplyBytes = bytes | list[bytes]
-"""An encoded response, or its parts. It is empty if the response is an error."""
+ReplyBytes = bytes | int
+"""An encoded response, or only its size if it is sent in parts. It is empty if the response is an
+error."""
 Ended = Callable[[ReplyBytes], None]
 
 
@@ -133,29 +133,15 @@ class TimedCaller:
     """Wraps a caller. It forwards everything, and also calls ``ended`` with the response."""
 
     def __init__(self, caller: Any, ended: Ended) -> None:
-        self.conn = client_of(caller)
         self.principal: Principal = caller.principal
         self.peer: str = getattr(caller, "peer", "")
-        self._caller = caller
-        self._ended = ended
-
-    @property
-    def done(self) -> bool:
-        """Whether the caller has given up waiting."""
-        return getattr(self._caller, "done", False)
-
-    @property
-    def takes_parts(self) -> bool:
-        return getattr(self._caller, "takes_parts", False)
+        self.caller = caller
+        self.ended = ended
 
     def reply(self, message: bytes) -> None:
-        self._caller.reply(message)
-        self._ended(message)
-
-    def reply_parts(self, parts: list[bytes]) -> None:
-        self._caller.reply_parts(parts)
-        self._ended(parts)
+        self.caller.reply(message)
+        self.ended(message)
 
     def fail(self, code: int, message: str) -> None:
-        self._caller.fail(code, message)
-        self._ended(b"")
+        self.caller.fail(code, message)
+        self.ended(b"")

@@ -12,7 +12,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Final, NamedTuple, cast
 
 from kvorum.common import errors
@@ -34,7 +33,6 @@ from kvorum.member.server.kv.ranges import (
     is_long,
     pace,
     read_slowly,
-    retrying,
     walk,
 )
 
@@ -57,8 +55,8 @@ class Room:
     """The amount of data that one request may still read without a pause. All its operations share
     this limit, so neither their number nor the size of the keys and values matters."""
 
-    def __init__(self) -> None:
-        self._left = LARGE
+    def __init__(self, size: int = LARGE) -> None:
+        self._left = size
 
     def has(self, keys: int) -> bool:
         """Whether this many keys may be read."""
@@ -71,10 +69,11 @@ class Room:
 
 class Unfinished(NamedTuple):
     """The reply to a request that was applied, but whose response must still be read. ``steps``
-    return the body of the reply."""
+    return the body of the reply. ``memory`` is the bytes that they hold before the first one."""
 
     steps: Walk
     moment: Moment
+    memory: int = 0
 
 
 OpReply = bytes | Later
@@ -85,6 +84,8 @@ time."""
 RANGE_KEYS: Final = 4
 """The cost of looking up a range, as a number of keys. Looking up actually takes longer than
 reading this many keys, but transactions of the usual size should get their response at once."""
+LATER_MEMORY: Final = 1024
+"""The bytes that a `Later` needs before its steps start."""
 _RANGE: Final = 1
 _PUT: Final = 2
 _DELETED: Final = 3
@@ -185,8 +186,9 @@ def execute_write_txn(
     return _response(store, chosen, answers) if answer else b""
 
 
-def execute_read_txn(store: Store, steps: Steps) -> bytes | Unfinished:
-    """Execute a transaction that only reads. It needs no log entry.
+def execute_read_txn(store: Store, steps: Steps, *, at_once: int = LARGE) -> bytes | Unfinished:
+    """Execute a transaction that only reads. It needs no log entry. About ``at_once`` bytes are
+    read immediately, and the rest is left for later.
 
     Raises:
         errors.FutureRev, errors.Compacted: a range requests a revision that does not exist.
@@ -196,7 +198,7 @@ def execute_read_txn(store: Store, steps: Steps) -> bytes | Unfinished:
     store.operations.count_reads(compared + len(reads))
     for request in reads:
         _check_revision(store, request.revision)
-    room = Room()
+    room = Room(at_once)
     answers = [_answer_range(store, store.moment, request, room) for request in reads]
     return _response(store, chosen, answers)
 
@@ -204,8 +206,10 @@ def execute_read_txn(store: Store, steps: Steps) -> bytes | Unfinished:
 def _response(store: Store, chosen: Steps, answers: list[OpReply]) -> bytes | Unfinished:
     """Build the response from those of the chosen operations, which are in the same order."""
     if any(isinstance(answer, Later) for answer in answers):
-        return Unfinished(_finish(chosen, answers), store.moment())
-    return b"".join(_put_together(chosen, [[answer] for answer in cast(list[bytes], answers)]))
+        memory = sum(len(one) if isinstance(one, bytes) else LATER_MEMORY for one in answers)
+        return Unfinished(_finish(chosen, answers), store.moment(), memory)
+    parts = _put_together(chosen, [[answer] for answer in cast(list[bytes], answers)])
+    return b"".join(cast(list[bytes], parts))
 
 
 def _finish(chosen: Steps, answers: list[OpReply]) -> Walk:
@@ -243,7 +247,7 @@ def _put_together(chosen: Steps, answers: list[Parts]) -> Parts:
             if outer:
                 # etcd leaves the header empty in the response to a nested transaction.
                 head = _op_head(_TXN, size + 2) + b"\n\x00"
-                parts[first] = head + parts[first]
+                parts[first] = head + cast(bytes, parts[first])
                 size += before + len(head)
         else:
             answer = next(rest)
@@ -313,6 +317,7 @@ def _delete(write: WriteTxn, delete: pb.DeleteRangeRequest, room: Room | None) -
             deleted = write.delete_range(delete.key, delete.range_end)
             room.use(deleted, len(before))
             return int64_field(2, deleted) + before
+        room.use(0, LARGE)  # it has read this much in vain
     # The moment before the deletion, when the pairs still exist.
     moment = write.moment()
     deleted = write.delete_range(delete.key, delete.range_end)
@@ -379,9 +384,7 @@ def _answer_put(store: Store, previous: RevKey, room: Room) -> OpReply:
 
 
 def _pair_at(store: Store, previous: RevKey) -> Walk:
-    pair: bytes = yield from retrying(partial(store.record, previous))
-    yield len(pair)
-    return [delimited_head(2, len(pair)), pair]
+    return read_slowly([[previous]], store.backend.load_revisions)
 
 
 def _answer_range(
@@ -401,6 +404,7 @@ def _answer_range(
                 body, revision = execute_range(store, request)
                 room.use(width, len(body))
                 return _response_op(_RANGE, body, revision)
+            room.use(0, LARGE)  # it has read this much in vain
     # Within a write, this includes the operations before the range, and none after it.
     moment = at(request.revision)
     steps = walk(moment, request, store.backend.load_revisions, store.largest)

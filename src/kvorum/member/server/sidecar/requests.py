@@ -16,7 +16,6 @@ from kvorum.common.h2.server.http import (
     HttpHandler,
     HttpRequest,
     HttpResponse,
-    refuse_size,
     text_response,
 )
 from kvorum.common.keyranges import ALL_KEYS, KeyRange, below
@@ -32,8 +31,6 @@ AT_A_TIME: Final = 4
 response in memory."""
 MAX_WAITING: Final = 100
 """Maximum number of waiting requests per client."""
-MAX_PEER_REQUEST: Final = 1 << 20
-"""Maximum size of another member's request, in bytes."""
 
 _READ: Final[Mapping[str, Callable[[Any], KeyRange]]] = {
     "Tree": lambda request: below(request.prefix),
@@ -84,8 +81,6 @@ class SidecarRequests:
     async def _tell(self, request: HttpRequest) -> HttpResponse:
         if request.method != "POST":
             return text_response(405, "Method Not Allowed")
-        if len(request.body) > MAX_PEER_REQUEST:
-            return refuse_size(request)
         try:
             async with self._peer_places.one_for(request.peer.rpartition(":")[0]):
                 return await self._page("tell", request.path.removeprefix(PATH), request.body)

@@ -215,7 +215,8 @@ class SnapshotTaker:
         kept, first = self._kept, self.storage.first_index()
         while kept and kept[0][0] < first:
             kept.popleft()
-        most = max(MIN_KEPT, self.stored() // 2)
+        has_followers = len(self.cluster.members) > 1
+        most = max(MIN_KEPT, self.stored() // 2) if has_followers else MIN_KEPT // 4
         size = sum(size for _, size in kept)
         surplus = Index(0)
         # The latest entries may still be on their way to followers that are keeping up.

@@ -59,9 +59,8 @@ class Late:
         self.call = call
         self.seconds = seconds
         self.request = request
-        parts = [answer] if isinstance(answer, bytes) else answer
-        self.answer_size = sum(map(len, parts))
-        self.answer = b"".join(parts) if self.answer_size <= MAX_ANSWER else b""
+        self.answer_size = answer if isinstance(answer, int) else len(answer)
+        self.answer = answer if isinstance(answer, bytes) and len(answer) <= MAX_ANSWER else b""
 
 
 def warn_late(late: Late, steps: Sequence[str] = ()) -> None:
@@ -172,16 +171,14 @@ class LateCalls:
     def _judge(self, call: Asked, proposal: Proposal) -> Ended:
         """Return a function that must be called when the call ends, and reports the call if it was
         slow."""
+        # Not the proposal itself, because it refers to the function, and a cycle would keep the
+        # request in memory.
+        kind, data, started = proposal.kind, proposal.data, proposal.started
 
         def ended(answer: ReplyBytes) -> None:
-            seconds = self.clock() - proposal.started
+            seconds = self.clock() - started
             if seconds > self.limit:
-                self.add(call, seconds, _request_in(proposal), answer)
+                # The request as the client sent it. The proposal may have it as steps instead.
+                self.add(call, seconds, getattr(parse_entry(data), kind), answer)
 
         return ended
-
-
-def _request_in(proposal: Proposal) -> Any:
-    """Return the request as the client sent it. In the proposal itself, a transaction may have been
-    converted to steps (`kv.operations`)."""
-    return getattr(parse_entry(proposal.data), proposal.kind)

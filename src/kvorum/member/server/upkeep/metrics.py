@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+from kvorum.common.h2.server.budget import MemoryBudget
 from kvorum.common.log import get_logger
-from kvorum.common.telemetry import Histogram, Telemetry
+from kvorum.common.telemetry import Histogram, MemoryMetrics, Telemetry
 from kvorum.member.server.consensus.applied import REFUSED, Applied
 from kvorum.member.server.kv.times import operation_name
 from kvorum.member.server.upkeep.steps import LEAST, SlowSteps
@@ -79,3 +80,17 @@ class BatchMetrics:
         found = self._apply_seconds.with_labels("v3", operation_name(kind), success)
         self._applied[outcome] = found
         return found
+
+
+def follow_budget(metrics: MemoryMetrics, budget: MemoryBudget) -> None:
+    """Connect the metrics to the budget's counters."""
+    metrics.limit.follow(lambda: budget.limit)
+    metrics.refused.follow(lambda: budget.refused)
+    metrics.evicted.follow(lambda: budget.evicted)
+    metrics.used.follow(
+        lambda: {
+            ("requests",): budget.requests,
+            ("retained",): budget.retained,
+            ("buffered",): budget.buffered,
+        }
+    )

@@ -1,4 +1,4 @@
-"""Divide the event loop's time among clients whose JSON takes long to process."""
+"""Divide the event loop's time among clients whose JSON or streams take long to process."""
 
 from __future__ import annotations
 

@@ -1,0 +1,346 @@
+"""One limit for the memory of all requests and responses in progress, on all ports of a process.
+
+Each connection has an `Account`. Memory is of three kinds, which differ in who can free it:
+
+- *Requests* that are being executed. The server frees them by itself, so new ones wait in their
+  sockets (`MemoryBudget.is_congested`), and are refused only if that is not enough.
+- *Retained* memory, which a client keeps for as long as it likes: open streams, watches, calls that
+  wait for a lock. More of it is refused, unless another client has far more.
+- *Buffered* bytes: incomplete requests and unsent responses. Large responses wait until there is
+  room (`Account.has_room`), and connections that make no progress meanwhile are closed.
+
+Every connection may always use `SMALL` bytes, so small requests are served whatever others do. If
+the total still exceeds the limit, connections are closed at once, as with Redis's
+``maxmemory-clients``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from time import monotonic
+from typing import Final
+
+from kvorum.common.h2.server.canceled import CanceledRequests
+
+UNLIMITED: Final = 1 << 50
+SMALL: Final = 64 << 10
+"""Bytes that a connection may retain, and also buffer, even if the budget is used up."""
+STALL_SECONDS: Final = 3.0
+PROGRESS_BYTES: Final = 256 << 10
+"""A connection with more than `SMALL` bytes in its buffers has stalled if it has not transferred
+this many bytes in `STALL_SECONDS`."""
+MAX_CALLS: Final = 2048
+"""With more running calls than this, the budget is congested however small they are, because a new
+call may have to wait for all of them."""
+PAUSE_SECONDS: Final = 2.0
+"""Large requests stop waiting if the budget has been congested for this long without a break."""
+_WAKE_BYTES: Final = 16 << 10
+"""Those who wait for memory are checked again when this much was freed, and every second."""
+_WAKE_COUNT: Final = 256
+"""Maximum number of callbacks per turn of the event loop."""
+
+Callback = Callable[[], None]
+
+
+def _do_nothing() -> None:
+    pass
+
+
+class MemoryBudget:
+    """Divides ``limit`` bytes among connections. Call `sweep` every second.
+
+    ``refused`` counts the requests that were refused, and ``evicted`` the connections that were
+    closed. ``peak`` is the highest use since the owner has last reset it.
+    """
+
+    def __init__(self, limit: int = UNLIMITED, clock: Callable[[], float] = monotonic) -> None:
+        self.limit = limit
+        self.requests = 0
+        self.calls = 0
+        """The number of calls that have a part of ``requests``."""
+        self.retained = 0
+        self.buffered = 0
+        self.peak = 0
+        self.refused = 0
+        self.evicted = 0
+        self.logged_evictions = 0
+        self.clock = clock
+        # The last eighth is for the small amounts that are never refused.
+        self.soft_limit = limit - limit // 8
+        self.accounts: set[Account] = set()
+        self.waiting: OrderedDict[Account, None] = OrderedDict()
+        self._paused: OrderedDict[Callback, None] = OrderedDict()
+        self._canceled = CanceledRequests()
+        self._freed = self._canceled.freed
+        self._is_waking = False
+        self._peak_since_wake = 0
+        self._uncongested_at = clock()
+        self._is_stuck = False
+        # An upper bound for what one connection retains, which spares most refusals a search.
+        self.most_retained = 0
+
+    @property
+    def used(self) -> int:
+        return self.requests + self.retained + self.buffered
+
+    # Requests
+
+    def _request_limit(self) -> int:
+        return max(self.limit // 8, min(self.limit // 2, self.soft_limit - self.retained))
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether clients with many running requests should wait."""
+        return self.calls > MAX_CALLS or self.requests > self._request_limit() // 2
+
+    @property
+    def delays_large_requests(self) -> bool:
+        return not self._is_stuck and self.requests > self._request_limit() // 2
+
+    def reserve(self, size: int) -> bool:
+        """Add to ``requests``, or return False if there is no room. The caller subtracts the size
+        when the request ends, or passes it to `cancel`."""
+        total = self.requests + size
+        # The first condition spares the usual request the rest.
+        if total > SMALL and self.requests > SMALL:
+            spare = self.limit // 8 if size <= SMALL else 0
+            if total > self._request_limit() + spare:
+                self.refused += 1
+                return False
+        self.requests = total
+        return True
+
+    def cancel(self, size: int) -> object:
+        """Keep counting a request whose client has given up, because it may still be in a queue.
+        Return an object to store with the request. The size is subtracted when that is freed."""
+        return self._canceled.add(size, self.clock())
+
+    def pause(self, resume: Callback) -> None:
+        """Call ``resume`` once, when large requests no longer have to wait."""
+        self._paused[resume] = None
+
+    def cancel_pause(self, resume: Callback) -> None:
+        self._paused.pop(resume, None)
+
+    # Enforcement
+
+    def update(self) -> None:
+        """React to a change: close connections, or wake those who wait."""
+        if self._freed:
+            self.requests -= self._canceled.collect()
+        used = self.used
+        self.peak = max(self.peak, used)
+        if used > self.limit:
+            self._evict(list(self.accounts), self.soft_limit)
+        elif self.waiting or self._paused:
+            if used < self._peak_since_wake - _WAKE_BYTES:
+                self._wake_soon()
+            self._peak_since_wake = max(self._peak_since_wake, used)
+
+    def sweep(self) -> None:
+        """Close stalled connections if others are waiting for their memory."""
+        now = self.clock()
+        self.requests -= self._canceled.expire(now)
+        if not self.is_congested:
+            self._uncongested_at = now
+        self._is_stuck = now - self._uncongested_at >= PAUSE_SECONDS
+        if self.waiting:
+            stalled = [one for one in self.accounts if one.stalled_for(now) >= STALL_SECONDS]
+            self._evict(stalled, self.limit // 2)
+        self.update()
+        if self.waiting or self._paused:
+            self._wake_soon()
+
+    def _evict(self, accounts: list[Account], target: int) -> None:
+        """Close connections until at most ``target`` bytes are in use, starting with those that
+        have buffered the most for the longest time. Connections of other members come last, unless
+        they use more than a quarter of the budget."""
+        now = self.clock()
+        spare_peers = sum(one.buffered for one in accounts if one.is_peer) <= self.limit // 4
+
+        def rank(one: Account) -> tuple[bool, float, int]:
+            byte_seconds = one.buffered * one.stalled_for(now)
+            return not (one.is_peer and spare_peers), byte_seconds, one.buffered + one.retained
+
+        for account in sorted(accounts, key=rank, reverse=True):
+            if self.used <= target:
+                break
+            if account.buffered or account.retained:
+                self._disconnect(account)
+
+    def evict_larger(self, retained: int) -> bool:
+        """Close the connection that retains the most, if that is more than twice ``retained``.
+        Return whether there was one. Otherwise, a few connections could keep all others out."""
+        if self.most_retained <= 2 * retained or not self.accounts:
+            return False
+        largest = max(self.accounts, key=lambda one: one.retained)
+        self.most_retained = largest.retained
+        if largest.retained <= 2 * retained:
+            return False
+        self._disconnect(largest)
+        return True
+
+    def _disconnect(self, account: Account) -> None:
+        self.evicted += 1
+        account.close()
+        account.disconnect()
+        if self.waiting or self._paused:
+            self._wake_soon()
+
+    def _wake_soon(self) -> None:
+        if not self._is_waking:
+            self._is_waking = True
+            asyncio.get_running_loop().call_soon(self._wake)
+
+    def _wake(self) -> None:
+        """Wake those for whom there is room. Connections take turns."""
+        self._is_waking = False
+        self._peak_since_wake = self.used
+        due: list[Callback] = []
+        if not self.is_congested:
+            self._uncongested_at, self._is_stuck = self.clock(), False
+        while self._paused and len(due) < _WAKE_COUNT and not self.delays_large_requests:
+            due.append(self._paused.popitem(last=False)[0])
+        promised = 0
+        for account in list(self.waiting):
+            if len(due) >= _WAKE_COUNT:
+                break
+            promised += account.take_due(due, promised)
+        loop = asyncio.get_running_loop()
+        for callback in due:
+            loop.call_soon(callback)
+        if due:
+            self._wake_soon()  # they may not use the room
+
+
+class Account:
+    """The memory of one connection. ``disconnect`` is called if the budget closes it, and must not
+    run any handlers before it returns. ``is_peer`` means that it is on the port for members."""
+
+    def __init__(
+        self, budget: MemoryBudget, disconnect: Callback = _do_nothing, *, is_peer: bool = False
+    ) -> None:
+        self.budget = budget
+        self.disconnect = disconnect
+        self.is_peer = is_peer
+        self.retained = 0
+        self.buffered = 0
+        self._is_closed = False
+        # The parts of ``buffered`` and ``retained`` that the connection has last reported.
+        self._in_buffers = 0
+        self._in_streams = 0
+        # When the connection has last made progress, and the bytes transferred since.
+        self._progress_at = 0.0
+        self._transferred = 0
+        self._waiting: OrderedDict[Callback, int] = OrderedDict()
+        budget.accounts.add(self)
+
+    def close(self) -> None:
+        """Return all memory to the budget. Later changes are ignored."""
+        budget = self.budget
+        self._is_closed = True
+        budget.buffered -= self.buffered
+        budget.retained -= self.retained
+        self.buffered = self.retained = self._in_buffers = 0
+        self._waiting.clear()
+        budget.waiting.pop(self, None)
+        budget.accounts.discard(self)
+
+    def report(self, in_buffers: int, in_streams: int, transferred: int = 0) -> None:
+        """Record the bytes that the connection now has in its buffers and for its open streams, and
+        those that it has sent or received since the last call."""
+        if self._is_closed:
+            return
+        if in_buffers > SMALL:
+            self._transferred += transferred
+            if self._in_buffers <= SMALL or self._transferred >= PROGRESS_BYTES:
+                self._progress_at, self._transferred = self.budget.clock(), 0
+        self.add_retained(in_streams - self._in_streams)
+        change = in_buffers - self._in_buffers
+        self._in_buffers, self._in_streams = in_buffers, in_streams
+        self.buffer(change)
+
+    def stalled_for(self, now: float) -> float:
+        """Return for how many seconds the connection's buffers have been full without progress."""
+        return now - self._progress_at if self._in_buffers > SMALL else 0.0
+
+    # Retained memory
+
+    def can_retain(self, size: int) -> bool:
+        """Whether the client may keep ``size`` more bytes. It must leave an eighth of what it could
+        get to others."""
+        budget, own = self.budget, self.retained + size
+        free = budget.limit * 3 // 4 - budget.retained - size
+        return not self._is_closed and (own <= SMALL or own <= 7 * free)
+
+    def retain(self, size: int) -> bool:
+        """Add to ``retained``, or return False if this client has its share."""
+        while not self.can_retain(size):
+            if self._is_closed or not self.budget.evict_larger(self.retained + size):
+                self.budget.refused += 1
+                return False
+        self.add_retained(size)
+        return True
+
+    def release(self, size: int) -> None:
+        self.add_retained(-size)
+
+    def add_retained(self, size: int) -> None:
+        """Like `retain`, for memory that cannot be refused any more."""
+        if size and not self._is_closed:
+            budget = self.budget
+            self.retained += size
+            budget.retained += size
+            budget.most_retained = max(budget.most_retained, self.retained)
+
+    # Buffered bytes
+
+    def buffer(self, size: int) -> None:
+        """Count bytes of requests or responses that are kept outside of the connection's buffers.
+        A negative size means that they were freed."""
+        if not self._is_closed:
+            self.buffered += size
+            self.budget.buffered += size
+            self.budget.update()
+
+    def has_room(self, size: int, promised: int = 0) -> bool:
+        """Whether a response of this size may be buffered now. A connection may buffer as much as
+        it leaves free. ``promised`` bytes are about to be used by others."""
+        own, budget = self.buffered, self.budget
+        if own + size <= SMALL:
+            return not self._is_closed
+        # Without this, a response could wait forever for memory that clients retain.
+        is_next = own <= budget.limit // 64 and budget.buffered + promised <= budget.limit // 16
+        fits = own + size <= budget.soft_limit - budget.used - promised
+        return (fits or is_next) and not self._is_closed
+
+    def has_spare_room(self, size: int) -> bool:
+        """Whether bytes may be buffered that could also be read again when they are needed."""
+        own = self.buffered + size
+        return own <= SMALL or own <= self.budget.limit // 2 - self.budget.used
+
+    def wait(self, size: int, callback: Callback) -> None:
+        """Call ``callback`` once, in a later turn, when there is probably room for ``size``."""
+        if not self._is_closed:
+            self._waiting[callback] = size
+            self.budget.waiting[self] = None
+
+    def cancel_wait(self, callback: Callback) -> None:
+        self._waiting.pop(callback, None)
+        if not self._waiting:
+            self.budget.waiting.pop(self, None)
+
+    def take_due(self, due: list[Callback], promised: int) -> int:
+        """Move the callbacks for which there is room to ``due``, and return their total size."""
+        taken = 0
+        while self._waiting and len(due) < _WAKE_COUNT:
+            callback, size = next(iter(self._waiting.items()))
+            if not self.has_room(taken + size, promised):
+                break
+            self.budget.waiting.move_to_end(self)
+            self.cancel_wait(callback)
+            due.append(callback)
+            taken += size
+        return taken

@@ -1,0 +1,42 @@
+"""Returns memory to the system after a burst of requests."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from kvorum.common.h2.server.budget import MemoryBudget
+from kvorum.common.process import anonymous_bytes, collect_garbage, return_freed_memory
+
+BURST_BYTES: Final = 16 << 20
+"""A burst has ended when the budget's use is this far below its peak, and less than half of it."""
+SWEEPS: Final = 8
+"""For this many seconds afterwards, closed connections may still be freeing memory."""
+COLLECT_AT: Final = (4, 0)
+"""With this many sweeps left, garbage is collected if the process is still `KEPT_BYTES` larger than
+before the burst. This comes last, because it can stop the event loop for 100 ms."""
+KEPT_BYTES: Final = 64 << 20
+
+
+class Trimmer:
+    """Call `sweep` every second."""
+
+    def __init__(self, budget: MemoryBudget) -> None:
+        self._budget = budget
+        self._sweeps_left = 0
+        self._quiet_bytes = anonymous_bytes()
+
+    def sweep(self) -> None:
+        budget = self._budget
+        if budget.used < min(budget.peak // 2, budget.peak - BURST_BYTES):
+            budget.peak = budget.used
+            self._sweeps_left = SWEEPS
+        if not self._sweeps_left:
+            if budget.peak < BURST_BYTES:
+                self._quiet_bytes = anonymous_bytes()
+            return
+        self._sweeps_left -= 1
+        is_due = self._sweeps_left in COLLECT_AT and budget.used < BURST_BYTES
+        if is_due and anonymous_bytes() > self._quiet_bytes + KEPT_BYTES:
+            collect_garbage()
+        asyncio.get_running_loop().run_in_executor(None, return_freed_memory)
