@@ -10,6 +10,7 @@ from fuzz.servers import Server
 
 WAITS: Final = "an honest client waits"
 DIFFERS: Final = "another answer"
+REFUSED: Final = "an honest client is refused"
 SILENT: Final = "a member does not answer"
 
 

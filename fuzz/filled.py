@@ -30,13 +30,14 @@ class Filled(Pair):
     """There is no etcd beside it: what counts is whether others are served meanwhile. Every request
     counts as slow, so that it is logged."""
 
-    def __init__(self, folder: Path, means: Means) -> None:
+    def __init__(self, folder: Path, means: Means, **settings: object) -> None:
         shutil.copytree(_prepared() / "data", folder / "kvorum" / "data")
         super().__init__(
             folder,
             means._replace(reference=None, patience=means.patience / 2),
             warning_unary_request_duration=0.001,
             log_level="warn",
+            **settings,
         )
         log_in(self.ours)
         token = [("token", self.ours.tokens["root"])]

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from fuzz.case import DIFFERS, SILENT, WAITS, Case, Wrong
+from fuzz.case import DIFFERS, REFUSED, SILENT, WAITS, Case, Wrong
 from fuzz.chance import Chance
 from fuzz.door import Door
 from fuzz.kit import shrink_steps
@@ -18,7 +18,7 @@ from fuzz.world import World, Worlds
 ENDLESS: Final = 10**9
 EPISODE: Final = 1000
 """Requests between two fresh starts."""
-MAYBE_CHANCE: Final = (WAITS, DIFFERS, SILENT)
+MAYBE_CHANCE: Final = (WAITS, REFUSED, DIFFERS, SILENT)
 """What counts only if it is seen twice: the machine may have been busy, or a lease's time over."""
 TRIES: Final = 12
 """For finding out which earlier requests it takes."""

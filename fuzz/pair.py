@@ -24,7 +24,7 @@ class Pair:
         list(self._pool.map(lambda server: server.ready(), self._both))
         for server in self._both:
             assert server.client  # connect while it is there
-        self._honest = Honest(self.ours, folder / "notes")
+        self._honest = Honest(self.ours.port, (self.ours.pid,), folder / "notes")
 
     def put(self, case: Case) -> Wrong | None:
         """Ask both, and say what is wrong."""

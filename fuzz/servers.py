@@ -140,6 +140,8 @@ class Kvorum(_Connected):
             "initial_cluster": f"kvorum={peer}",
         }
         named = {"name": "kvorum", "data_dir": str(folder / "data")}
+        self.cluster_id = 0
+        """Set by a world that needs it."""
         self._folder = folder
         self._life = Life(template, folder, {**SETTINGS, **named, **addresses, **settings})
 
@@ -169,11 +171,12 @@ class Kvorum(_Connected):
 class Honest:
     """A process that reads one key over and over, and notes how long it waits."""
 
-    def __init__(self, server: Kvorum, notes: Path) -> None:
+    def __init__(self, port: int, pids: tuple[int, ...], notes: Path, page: str = "") -> None:
+        """``pids`` are the servers' processes. With a ``page``, that is read instead of a key."""
         notes.write_bytes(bytes(honest.NOTES.size))
         with notes.open("r+b") as file:
             self._notes = mmap.mmap(file.fileno(), honest.NOTES.size)
-        arguments = [str(server.port), str(server.pid), str(notes)]
+        arguments = [str(port), str(notes), page, *map(str, pids)]
         command = [sys.executable, "-IS", honest.__file__, *arguments]
         self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL)
 

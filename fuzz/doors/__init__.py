@@ -7,6 +7,7 @@ from typing import Final
 from fuzz.door import Door
 from fuzz.doors.crowd import Crowd
 from fuzz.doors.files import Files
+from fuzz.doors.floods import Floods, PeerFloods, ProxyFloods
 from fuzz.doors.frames import Http2
 from fuzz.doors.gateway import Gateway
 from fuzz.doors.grpc import Grpc, Users
@@ -28,6 +29,9 @@ _ALL: Final[tuple[Door, ...]] = (
     Log(),
     Files(),
     Crowd(),
+    Floods(),
+    ProxyFloods(),
+    PeerFloods(),
     Secrets(),
     Shown(),
 )

@@ -3,16 +3,28 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterator
+from math import inf
 from pathlib import Path
 from typing import Any
 
 from fuzz.faults.plant import fault, replace, replace_everywhere
+from kvorum.commands.cli import proxies
 from kvorum.commands.up import invitations, sealing
-from kvorum.common import helpers, masking, stdio
+from kvorum.common import helpers, masking, process, stdio
+from kvorum.common.config import ServerConfig
+from kvorum.common.errors import EtcdError
+from kvorum.common.h2.server import Call, budget
 from kvorum.common.h2.server.http1 import Http1Connection
 from kvorum.member.api.origins import OwnPages
+from kvorum.member.api.rpc import unary
 from kvorum.member.mvcc.ownership import Ownership
+from kvorum.member.server.consensus import raftnode
+from kvorum.member.server.repair import serve_db
+from kvorum.member.server.tasks import Tasks
+from kvorum.proxy import messages
+from kvorum.proxy import service as proxy
 from kvorum.sidecar.backup import packing, signing
 from kvorum.sidecar.insight import audience
 
@@ -106,3 +118,73 @@ def _raw_terminal() -> None:
 
 def _text(text: str | bytes) -> str:
     return text.decode("utf-8", "replace") if isinstance(text, bytes) else text
+
+
+def _without_budget() -> None:
+    replace(ServerConfig, "memory_budget", lambda _: budget.UNLIMITED)
+
+
+@fault("no-memory-budget", door="floods", seed=800)
+def _no_memory_budget() -> None:
+    """Each connection is limited, but not all of them together."""
+    _without_budget()
+
+
+@fault("canceled-calls-stay", door="floods", seed=411)
+def _canceled_calls_stay() -> None:
+    """A canceled task keeps its request in a reference cycle, and nothing counts or collects it."""
+
+    def answer(self: Tasks, caller: Any, work: Any) -> Any:
+        async def guarded() -> None:
+            try:
+                await work
+            except EtcdError as error:
+                caller.fail(error.code, error.message)
+
+        task = self.spawn(guarded())
+        caller.task = task
+        return task
+
+    replace(Tasks, "answer", lambda _: answer)
+    replace(Call, "_keep_request", lambda _: lambda self: None)
+    replace_everywhere(process, "collect_garbage", lambda: None)
+
+
+@fault("unlimited-downloads", door="peer-floods", seed=46)
+def _unlimited_downloads() -> None:
+    """Any number of strangers receive the database at the same time."""
+    replace(serve_db, "MAX_RECEIVERS", lambda _: sys.maxsize)
+    _without_budget()
+
+
+@fault("effort-per-request", door="floods", seed=23)
+def _effort_per_request() -> None:
+    """The effort of each write is limited, but not that of a batch."""
+    replace(Call, "charge", lambda _: lambda self, size: None)
+    replace(raftnode, "APPLY_SECONDS", lambda _: inf)
+
+
+@fault("uncounted-fields", door="floods", seed=515)
+def _uncounted_fields() -> None:
+    """A request is parsed however many fields it has."""
+    replace_everywhere(unary, "check_fields", lambda *_: 0)
+
+
+@fault("proxy-rewrites-at-once", door="proxy", seed=582)
+def _proxy_rewrites_at_once() -> None:
+    """The proxy adds its namespace to any number of parts, in one step."""
+    replace_everywhere(unary, "check_fields", lambda *_: 0)
+    replace(messages, "FEW_PARTS", lambda _: sys.maxsize)
+    replace(proxy, "MAX_REQUEST_PARTS", lambda _: sys.maxsize)
+
+
+@fault("proxy-shares-logins", door="proxy", seed=747)
+def _proxy_shares_logins() -> None:
+    """The proxy passes on all logins at once, so they share one client's queue at the member."""
+    replace(proxy, "MAX_HASHING", lambda _: sys.maxsize)
+
+
+@fault("proxy-without-budget", door="proxy", seed=1346)
+def _proxy_without_budget() -> None:
+    """The proxy keeps any amount of requests and responses."""
+    replace(proxies, "MemoryBudget", lambda _: lambda limit: budget.MemoryBudget())

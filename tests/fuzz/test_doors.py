@@ -20,6 +20,7 @@ pytestmark = pytest.mark.interop  # a real etcd is asked the same
 SEED = 20
 COUNT = 150
 FEWER = {"frames": 25, "websocket": 40, "files": 10, "crowd": 8, "terminal": 15}
+FEWER |= dict.fromkeys(("floods", "proxy", "peer-floods"), 4)
 """Where a request can be a flood, or needs a program of its own."""
 
 
