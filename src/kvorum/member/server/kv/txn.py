@@ -363,7 +363,7 @@ def _execute(write: WriteTxn, chosen: Steps, answer: bool) -> list[OpReply]:
         elif kind == RANGE:
             if room is not None:
                 write.ranges += 1
-                answers.append(_answer_range(store, write.moment, request, room))
+                answers.append(_answer_range(store, write.moment, request, room, in_write=True))
         elif kind == DELETE:
             deleted = _delete(write, request, room)
             if isinstance(deleted, bytes):
@@ -388,10 +388,15 @@ def _pair_at(store: Store, previous: RevKey) -> Walk:
 
 
 def _answer_range(
-    store: Store, at: Callable[[int], Moment], request: pb.RangeRequest, room: Room
+    store: Store,
+    at: Callable[[int], Moment],
+    request: pb.RangeRequest,
+    room: Room,
+    *,
+    in_write: bool = False,
 ) -> OpReply:
     """Return the response to a range, which is read later if the request has used up its
-    ``room``."""
+    ``room``. All later writes wait for a range ``in_write``, so it may read less at once."""
     look_up = RANGE_KEYS if request.range_end else 0
     if room.has(look_up + 1):
         room.use(look_up, 0)
@@ -399,7 +404,8 @@ def _answer_range(
         is_quick = (request.count_only or 0 < request.limit < width) and not is_long(store, request)
         if is_quick:
             width = 0 if request.count_only else request.limit
-        if room.has(width):
+        may_be_large = in_write and width > 1 and width * store.largest > LARGE // 4
+        if room.has(width) and not may_be_large:
             with suppress(LargeRead, CorruptRecord):
                 body, revision = execute_range(store, request)
                 room.use(width, len(body))
