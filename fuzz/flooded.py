@@ -31,6 +31,8 @@ LOGIN_SECONDS: Final = 0.1
 LOGIN_TIMEOUT: Final = 5.0
 """Seconds for such a login. It may have to wait for one of each other connection."""
 
+KEPT: Final = "memory is not returned"
+
 _AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"
 _LOGIN: Final = pb.AuthenticateRequest(name="one", password=PASSWORD).SerializeToString()
 
@@ -75,9 +77,20 @@ class Flooded(Filled):
         reply = self.ours.client.raw(_AUTHENTICATE, _LOGIN)
         self.ours.cluster_id = pb.AuthenticateResponse.FromString(reply.body).header.cluster_id
         self._before = {"the member": (self.ours.pid, anonymous_bytes(self.ours.pid))}
+        self._kept: dict[str, int] = {}
         self._is_spoiled = False
 
     def put(self, case: Case) -> Wrong | None:
+        wrong = self._flood(case)
+        # Python cannot return a megabyte in which a single object has survived, but reuses it. So
+        # memory counts as lost only if the same flood takes as much again.
+        if wrong is not None and wrong.kind == KEPT:
+            self._kept = self._growth()
+            wrong = self._flood(case)
+        self._is_spoiled = wrong is not None
+        return wrong
+
+    def _flood(self, case: Case) -> Wrong | None:
         peaks = dict.fromkeys(self._before, 0)
         with ThreadPoolExecutor(2) as pool:
             flood = pool.submit(case.ask, self.target)
@@ -87,9 +100,7 @@ class Flooded(Filled):
                     peaks[name] = max(peaks[name], grown)
                 time.sleep(SAMPLE_SECONDS)
             flood.result()
-        wrong = self._judge(case, peaks, logins.result())
-        self._is_spoiled = wrong is not None
-        return wrong
+        return self._judge(case, peaks, logins.result())
 
     def _log_in_until(self, flood: Any) -> str:
         """Log in repeatedly until the flood is over. Return the first error, if any."""
@@ -105,6 +116,10 @@ class Flooded(Filled):
     def _growth(self) -> dict[str, int]:
         return {name: anonymous_bytes(pid) - size for name, (pid, size) in self._before.items()}
 
+    def _not_returned(self) -> dict[str, int]:
+        growth = self._growth().items()
+        return {name: size for name, size in growth if size > self._kept.get(name, 0) + SLACK_BYTES}
+
     def _judge(self, case: Any, peaks: dict[str, int], refusal: str) -> Wrong | None:
         path = asked(case)
         if ended := self.ours.ended() or self.target.ended():
@@ -113,10 +128,10 @@ class Flooded(Filled):
             if peak > DEFAULT_MEMORY_BUDGET + SLACK_BYTES:
                 return Wrong("memory exceeds the budget", path, f"{name}: {peak >> 20} MiB more")
         deadline = time.monotonic() + RETURN_SECONDS
-        while kept := {name: size for name, size in self._growth().items() if size > SLACK_BYTES}:
+        while kept := self._not_returned():
             if time.monotonic() > deadline:
                 text = ", ".join(f"{name}: {size >> 20} MiB more" for name, size in kept.items())
-                return Wrong("memory is not returned", path, text)
+                return Wrong(KEPT, path, text)
             time.sleep(SAMPLE_SECONDS)
         patience = self._patience * (CROWD_PATIENCE if case.connections > FEW_CONNECTIONS else 1)
         if (waited := self._honest.waited()) > patience:
