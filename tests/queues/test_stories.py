@@ -16,7 +16,6 @@ from kvorum.common.errors import Code
 from kvorum.common.pb import v3electionpb as electionpb
 from kvorum.embed import Member
 from kvorum.member.api.methods import METHODS
-from kvorum.member.api.rpc.queues import MAX_EVENTS
 
 
 def rpc(path: str) -> Rpc:
@@ -185,7 +184,7 @@ async def test_an_observer_hears_of_everything_a_leader_says(tmp_path: Path) -> 
         observer = await client.stream(OBSERVE)
         await observer.send(electionpb.LeaderRequest(name=b"e").SerializeToString())
         assert (await read(observer, electionpb.LeaderResponse)).kv.value == b"0"
-        count = 3 * MAX_EVENTS
+        count = 300
         said = (client.call(PROCLAIM, leader=won.leader, value=b"%d" % n) for n in range(count))
         await asyncio.gather(*said)
         heard = [await read(observer, electionpb.LeaderResponse) for _ in range(count)]
