@@ -201,3 +201,51 @@ def test_certificates_are_taken_up_when_their_files_change(
         put(authority.ca, Path(new.ca).read_bytes())
         with serve():
             running.put("a", "new")
+
+
+@pytest.fixture
+def environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> pytest.MonkeyPatch:
+    """``KVORUM_DIR`` is an empty directory, and etcdctl's variables are not set."""
+    for name in [name for name in os.environ if name.startswith("ETCDCTL_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("KVORUM_DIR", str(tmp_path))
+    return monkeypatch
+
+
+def test_the_directory_of_a_member(environment: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    def connects(**arguments: str) -> tuple[str, str, str]:
+        settings = Client(**arguments)._view.session.settings
+        return str(settings.urls[0]), settings.user, settings.password
+
+    with pytest.raises(Refused, match=f"KVORUM_DIR is set, but {tmp_path} has no kvorumctl.env"):
+        Client()
+    (tmp_path / "kvorumctl.env").write_text("ETCDCTL_USER=kvorum\nETCDCTL_ENDPOINTS=\n")
+    with pytest.raises(Refused, match="has no ETCDCTL_ENDPOINTS"):
+        Client()
+    text = "ETCDCTL_ENDPOINTS=a:1\nETCDCTL_USER=kvorum\nETCDCTL_PASSWORD=secret\n"
+    (tmp_path / "kvorumctl.env").write_text(text)
+    assert connects() == ("http://a:1", "kvorum", "secret")
+    assert connects(user="ada") == ("http://a:1", "ada", "")
+    environment.setenv("ETCDCTL_ENDPOINTS", "b:1")
+    assert connects() == ("http://b:1", "", "")
+
+
+@pytest.mark.parametrize(
+    ("endpoints", "arguments", "variable"),
+    [
+        ([[]], {}, ""),
+        (["a:1"], {"password": "secret"}, ""),
+        (["http://a:1"], {"cacert": "ca.pem"}, ""),
+        (["etcd://a:1/one/", "etcd://b:1/two/"], {}, ""),
+        (["ada:x@a:1,bob:y@b:1"], {}, ""),
+        ([], {}, "ETCDCTL_DISCOVERY_SRV"),
+        ([], {}, "ETCDCTL_INSECURE_TRANSPORT"),
+    ],
+)
+def test_no_setting_is_ignored(
+    environment: pytest.MonkeyPatch, endpoints: list[str], arguments: dict[str, str], variable: str
+) -> None:
+    environment.delenv("KVORUM_DIR")
+    environment.setenv(variable or "UNRELATED", "no")
+    with pytest.raises(ValueError, match=variable or None):
+        Client(*endpoints, **arguments)

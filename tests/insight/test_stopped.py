@@ -12,7 +12,8 @@ from insight.scenes import NOW, found, look, member, silent
 
 from kvorum.commands.tools.ctl.doctor import lines
 from kvorum.commands.tools.ctl.local import add_local_words
-from kvorum.commands.up.home import VARIABLE, Home
+from kvorum.commands.up.home import Home
+from kvorum.common.memberdir import DIR_VARIABLE
 from kvorum.common.pb import insightpb as pb
 from kvorum.member.ipc.lastwords import FILE, FILE_SIZE, LastWords, Speaker, encode_file
 from kvorum.sidecar.insight.lastwords import assign_last_words
@@ -76,7 +77,7 @@ def test_its_own_machine_knows_that_a_member_is_not_running(tmp_path: Path) -> N
 
     def finding() -> pb.Finding:
         diagnosis = look(member("n1"), member("n2"), gone)
-        add_local_words(diagnosis, {VARIABLE: home.folder})
+        add_local_words(diagnosis, {DIR_VARIABLE: home.folder})
         return diagnosis.findings[0]
 
     with path.open() as running:

@@ -1,5 +1,5 @@
 """Which servers a client connects to, and with what credentials. The settings come from arguments,
-or from etcdctl's environment variables."""
+from etcdctl's environment variables, or from the member in ``KVORUM_DIR``."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from kvorum.client import arguments
+from kvorum.client.errors import Refused
+from kvorum.common.memberdir import DIR_VARIABLE, read_access
 from kvorum.common.net.urls import URL
 
 if TYPE_CHECKING:
@@ -26,7 +28,9 @@ _DEFAULT: Final = f"127.0.0.1:{PORT}"
 _FILES: Final = {"cacert": "ca_file", "cert": "cert_file", "key": "key_file"}
 """The settings that name files, and the corresponding fields of `Rules`."""
 _TRUE: Final = frozenset({"1", "t", "T", "true", "TRUE", "True"})
-"""The values that etcdctl accepts as true in environment variables, as Go does."""
+_FALSE: Final = frozenset({"0", "f", "F", "false", "FALSE", "False"})
+"""The values that etcdctl accepts for booleans in environment variables, as Go does."""
+_IDENTITY: Final = ("ETCDCTL_USER", "ETCDCTL_PASSWORD", "ETCDCTL_AUTH_JWT_TOKEN", "ETCDCTL_CERT")
 
 
 class Settings(NamedTuple):
@@ -73,12 +77,16 @@ def read_settings(
     timeout: float,
 ) -> Settings:
     """Return the settings. ``login`` is the user and the password, and ``paths`` are the files of
-    `_FILES`. Raises ValueError for invalid ones. With endpoints, the environment is ignored, so
-    that a password from the shell is never sent to an address in the code."""
-    given: Mapping[str, str] = {} if endpoints else os.environ
-    texts = _texts(endpoints) or [given.get("ETCDCTL_ENDPOINTS", _DEFAULT)]
+    `_FILES`. Raises ValueError for invalid ones, and Refused for files that cannot be used. With
+    endpoints, the environment is ignored, so that a password from the shell is never sent to an
+    address in the code."""
+    given: Mapping[str, str] = {} if endpoints else _environment(has_user=login[0] is not None)
+    texts = _texts(endpoints) if endpoints else [given.get("ETCDCTL_ENDPOINTS", _DEFAULT)]
     told = list(map(_read, texts))
-    options = {name: value for one in told for name, value in one.options.items()}
+    options = {
+        name: _only(name, (one.options.get(name, "") for one in told))
+        for name in {name for one in told for name in one.options}
+    }
     # An argument that equals the default cannot be distinguished from one that was not passed.
     if timeout == TIMEOUT and "timeout" in options:
         timeout = _number(options["timeout"])
@@ -87,29 +95,72 @@ def read_settings(
     for name, value in ("user", user), ("password", password):
         if value is not None:
             arguments.text(name, value)
-    who = next((one.who for one in told if one.who), "")
+    who = _only("user", (one.who for one in told))
     if user is None and who:
         # Split before decoding, because a name may contain a colon, written as %3A.
         user, _, after = map(_plain, who.partition(":"))
         password = after if password is None else password
+    token = given.get("ETCDCTL_AUTH_JWT_TOKEN", "") if user is None else ""
     if user is None:
         password = given.get("ETCDCTL_PASSWORD", "") if password is None else password
         user, password = parse_login(given.get("ETCDCTL_USER", ""), password)
+    if login[1] and not user:
+        raise ValueError("a password requires a user: pass user=")
     files = {}
     for (name, rule), path in zip(_FILES.items(), paths, strict=True):
         found = path or options.get(name, given.get(f"ETCDCTL_{name.upper()}", ""))
         if not isinstance(found, str | os.PathLike):
             raise TypeError(f"{name} must be the path of a file, not {found!r}")
         files[rule] = os.fspath(found)
-    unchecked = given.get("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "") in _TRUE
-    secure = tls is not None or unchecked or any(files.values())
+    unchecked = _flag(given, "ETCDCTL_INSECURE_SKIP_TLS_VERIFY", default=False)
+    plain = _flag(given, "ETCDCTL_INSECURE_TRANSPORT", default=True)
+    secure = tls is not None or unchecked or not plain or any(files.values())
     places = (text for one in told for text in one.endpoints)
     urls = tuple(dict.fromkeys(parse_endpoint(text, secure=secure) for text in places))
     credentials = None
     if any(url.is_tls for url in urls):
         credentials = _credentials(files, tls, checked=not unchecked)
-    prefix = "".join(one.prefix for one in told)
-    return Settings(urls, user, password or "", credentials, timeout, prefix=prefix)
+    elif tls is not None or any(paths):
+        raise ValueError(
+            f"{urls[0]} does not use TLS, so certificates have no effect: use https://"
+        )
+    prefix = _only("prefix", (one.prefix for one in told))
+    return Settings(urls, user, password or "", credentials, timeout, token, prefix=prefix)
+
+
+def _environment(*, has_user: bool) -> Mapping[str, str]:
+    """Return etcdctl's variables. Unless they name servers, the member in ``KVORUM_DIR`` provides
+    the missing ones, as for ``kvorumctl``. Raises Refused and ValueError."""
+    variables = {name: value for name, value in os.environ.items() if value}
+    if "ETCDCTL_DISCOVERY_SRV" in variables:
+        raise ValueError(
+            "ETCDCTL_DISCOVERY_SRV is set, but the client cannot look up SRV records: list the"
+            " servers in ETCDCTL_ENDPOINTS instead"
+        )
+    if "ETCDCTL_ENDPOINTS" in variables or DIR_VARIABLE not in variables:
+        return os.environ
+    try:
+        stored = read_access(variables[DIR_VARIABLE])
+    except ValueError as error:
+        raise Refused(str(error)) from None
+    if has_user or variables.keys() & _IDENTITY:
+        stored = {name: value for name, value in stored.items() if name not in _IDENTITY}
+    return stored | variables
+
+
+def _flag(variables: Mapping[str, str], name: str, *, default: bool) -> bool:
+    value = variables.get(name)
+    if value and value not in _TRUE | _FALSE:
+        raise ValueError(f"{name} must be true or false, not {value!r}")
+    return value in _TRUE if value else default
+
+
+def _only(name: str, values: Iterable[str]) -> str:
+    """Return the value of a setting that any of the URLs may contain; empty if none does."""
+    found = set(values) - {""}
+    if len(found) > 1:
+        raise ValueError(f"the endpoints must not differ in their {name}")
+    return next(iter(found), "")
 
 
 def parse_login(user: str, password: str) -> tuple[str, str | None]:
@@ -130,6 +181,8 @@ def _texts(endpoints: tuple[str | Iterable[str], ...]) -> list[str]:
     for text in texts:
         if not isinstance(text, str):
             raise TypeError(f"an endpoint must be text, such as 'localhost:{PORT}', not {text!r}")
+    if not texts:
+        raise ValueError("the list of endpoints is empty")
     return texts
 
 
@@ -144,7 +197,7 @@ def _read(text: str) -> _Told:
             # The last @ ends the password, which may contain others.
             before, _, place = one.rpartition("@")
             start, mark, found = before.rpartition("://")
-            who = who or found
+            who = _only("user", (who, found))
             endpoints.append(f"{start}{mark}{place}")
         return _Told(endpoints, who)
     rest, _, query = rest.partition("?")
@@ -204,7 +257,6 @@ def _credentials(files: dict[str, Any], tls: SSLContext | None, *, checked: bool
     from ssl import SSLContext
 
     from kvorum.client.credentials import FreshCredentials
-    from kvorum.client.errors import Refused
     from kvorum.common.net.credentials import GivenCredentials
     from kvorum.common.net.tls.rules import BadCredentials, Rules
 

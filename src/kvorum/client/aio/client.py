@@ -106,8 +106,9 @@ class AsyncClient(Generic[V]):
 
     `endpoints` are the servers, such as ``"10.0.0.1:2379"``, or a single URL with all settings.
     Without endpoints, every setting that you do not pass comes from etcdctl's environment
-    variables, such as ``ETCDCTL_ENDPOINTS``, and the default server is ``127.0.0.1:2379``. With
-    endpoints, the environment is ignored.
+    variables, such as ``ETCDCTL_ENDPOINTS``. If they name no server, the client connects to the
+    member whose directory is in ``KVORUM_DIR``, or else to ``127.0.0.1:2379``. With endpoints, the
+    environment is ignored.
 
     `user` and `password` are required if the servers use authentication. `cacert` is the file with
     the CA certificate that verifies the servers. `cert` and `key` are the files of this client's
@@ -115,8 +116,8 @@ class AsyncClient(Generic[V]):
     use that context for anything else, because the client restricts it to HTTP/2.
 
     `timeout` limits each call, including retries, in seconds. The client connects when you first
-    use it. Invalid arguments raise TypeError or ValueError, and unusable certificate files raise
-    Refused.
+    use it. Invalid arguments raise TypeError or ValueError, and certificate files or a
+    ``KVORUM_DIR`` that cannot be used raise Refused.
 
     The client belongs to the event loop that first uses it.
     """

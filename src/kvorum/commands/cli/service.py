@@ -15,8 +15,9 @@ from typing import Final
 from kvorum.commands.cli.unit import UnitSettings, environment_file, groups_of, is_shared, unit_for
 from kvorum.commands.up import backups
 from kvorum.commands.up.errors import Trouble
-from kvorum.commands.up.home import VARIABLE, Home, folder_for
+from kvorum.commands.up.home import Home, folder_for
 from kvorum.common.config import ConfigError, FlagError, Resolved, ServerConfig, load
+from kvorum.common.memberdir import DIR_VARIABLE
 
 PATH: Final = Path("/etc/systemd/system/kvorum.service")
 START: Final = ("systemctl", "enable", "--now", "--no-block", PATH.name)
@@ -67,7 +68,7 @@ def main(args: list[str]) -> int:
         return _fail(
             f"There is no member in {home.folder}. First run `kvorum up` as root in a terminal: it"
             " prints a password and a join command, which should not end up in a log. If the member"
-            f" is in another directory, run: {VARIABLE}=DIR kvorum service install"
+            f" is in another directory, run: {DIR_VARIABLE}=DIR kvorum service install"
         )
     paths = map(Path, reads)
     owner = service.owner
@@ -143,7 +144,7 @@ def _run_by_up(home: Home, program: str, backup_to: str) -> UnitSettings:
         required=[home.config, home.data],
         owner=_owner([home.folder], archive),
         archive=archive,
-        variables={VARIABLE: home.folder},
+        variables={DIR_VARIABLE: home.folder},
         secrets=_variables(os.environ),
     )
 
@@ -201,7 +202,7 @@ def _variables(environ: Mapping[str, str]) -> dict[str, str]:
     return {
         name: value
         for name, value in sorted(environ.items())
-        if name.startswith(READ_BY_KVORUM) and name != VARIABLE
+        if name.startswith(READ_BY_KVORUM) and name != DIR_VARIABLE
     }
 
 

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping
 from typing import Final
 
-from kvorum.commands.tools.errors import Failure, UsageError
+from kvorum.commands.tools.errors import BAD_ARGUMENTS, Failure, UsageError
 from kvorum.commands.tools.options import Invocation
 
 _OTHERS: Final = ("ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END")
@@ -17,8 +17,9 @@ def add_environment(call: Invocation, environ: Mapping[str, str]) -> None:
     """Set flags of the tool from environment variables, such as ``--dial-timeout`` from
     ``ETCDCTL_DIAL_TIMEOUT``. Empty variables are ignored.
 
-    Variables with an unknown name or an invalid value are ignored with a warning. Raises Failure if
-    a variable and its flag are both set.
+    Variables with an unknown name are ignored with a warning. Raises Failure if a variable and its
+    flag are both set, or if a value is invalid. etcdctl would use the flag's default instead, which
+    can mean another cluster, or no TLS.
     """
     flags = {f"ETCDCTL_{_upper(flag.name)}": flag for flag in call.path[0].shared}
     for name, value in environ.items():
@@ -36,7 +37,7 @@ def add_environment(call: Invocation, environ: Mapping[str, str]) -> None:
             try:
                 call.given[flag.name] = flag.read(value)
             except UsageError as error:
-                _warn(f"ignoring {name}: {error}")
+                raise Failure(f"{name} cannot be used: {error}", BAD_ARGUMENTS) from None
 
 
 def _upper(name: str) -> str:

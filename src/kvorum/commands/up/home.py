@@ -9,15 +9,15 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from kvorum.common import memberdir
 from kvorum.common.directories import durable_rename
+from kvorum.common.memberdir import ACCESS_FILE, DIR_VARIABLE
 
 # Every start of a member imports this module, but does not need a client. So only the functions
 # that need one import it.
 if TYPE_CHECKING:
     from kvorum.client import Client
 
-VARIABLE: Final = "KVORUM_DIR"
-"""The environment variable that sets the directory for ``kvorum up`` and ``kvorumctl``."""
 MEMBERS: Final = "KVORUM_MEMBERS"
 """The variable in ``kvorumctl.env`` that lists the other members for ``kvorumctl doctor``. They are
 not among the endpoints, because commands such as ``defrag`` would then run on all of them."""
@@ -72,7 +72,7 @@ class Home:
         self.first_data = self._path("data.new")
         """The data of a new cluster until all of its users exist."""
         self.log = self._path("kvorum.log")
-        self.access_file = self._path("kvorumctl.env")
+        self.access_file = self._path(ACCESS_FILE)
         self.authority = self._path("tls", "authority.pem")
         self.authority_key = self._path("tls", "authority.key")
         self.certificate = self._path("tls", "member.pem")
@@ -147,7 +147,7 @@ def read(path: str) -> str:
 
 def folder_for(environ: Mapping[str, str]) -> str:
     """Return the directory of this user's member."""
-    if named := environ.get(VARIABLE):
+    if named := environ.get(DIR_VARIABLE):
         return named
     return SHARED if os.geteuid() == 0 else _own(environ)
 
@@ -160,7 +160,7 @@ def _own(environ: Mapping[str, str]) -> str:
 def home_here(environ: Mapping[str, str]) -> Home:
     """Return the directory of the member on this machine: the user's own, or else the system's."""
     own = Home(folder_for(environ))
-    if environ.get(VARIABLE) or os.access(own.access_file, os.R_OK):
+    if environ.get(DIR_VARIABLE) or os.access(own.access_file, os.R_OK):
         return own
     return Home(SHARED)
 
@@ -176,7 +176,6 @@ def home_with(data_dir: str) -> Home | None:
 def read_variables(path: str) -> dict[str, str]:
     """Return the variables in a file with lines of ``NAME=value``; empty if it cannot be read."""
     try:
-        with open(path, encoding="utf-8") as file:
-            return dict(line.rstrip("\n").partition("=")[::2] for line in file)
+        return memberdir.read_variables(path)
     except OSError:
         return {}

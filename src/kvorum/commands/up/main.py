@@ -21,9 +21,10 @@ from kvorum.commands.up.attending import attend
 from kvorum.commands.up.certificates import certify, config_of
 from kvorum.commands.up.errors import Trouble
 from kvorum.commands.up.founding import complete, found, give_up
-from kvorum.commands.up.home import SHARED, VARIABLE, Home, folder_for, write
+from kvorum.commands.up.home import SHARED, Home, folder_for, write
 from kvorum.commands.up.tokens import parse_token
 from kvorum.common.config.resolve import default_host
+from kvorum.common.memberdir import DIR_VARIABLE
 from kvorum.common.net.urls import EVERYWHERE, URL
 from kvorum.common.stdio import shown_lines
 from kvorum.member.ipc.lastwords import LastWords
@@ -64,7 +65,7 @@ def main(wanted: argparse.Namespace, start: Start) -> int:
             f"{error.filename or home.folder}: {error.strerror}. Check that you can write to it."
         )
     if home.folder != folder_for(os.environ):
-        say(f"To use kvorumctl with this member, run: export {VARIABLE}={home.folder}")
+        say(f"To use kvorumctl with this member, run: export {DIR_VARIABLE}={home.folder}")
     # Print no token when a supervisor restarts the member: tokens are secret and would fill its
     # log.
     invites = sys.stdout.isatty() or (is_new and not _is_logged())
@@ -128,7 +129,7 @@ def parser() -> argparse.ArgumentParser:
     made.add_argument(
         "--data-dir",
         metavar="DIR",
-        help=f"directory for all files of the member (default: {VARIABLE} if set, otherwise"
+        help=f"directory for all files of the member (default: {DIR_VARIABLE} if set, otherwise"
         f" {SHARED} for root and ~/.local/share/kvorum for other users)",
     )
     made.add_argument(
@@ -210,7 +211,7 @@ def _found(home: Home, wanted: argparse.Namespace) -> None:
         raise Trouble(
             f"There is no member in {home.folder}. Creating a cluster here would write root's"
             " password to the system's journal. Run `kvorum up` in a terminal first. If the member"
-            f" is in another directory, set {VARIABLE} to that directory."
+            f" is in another directory, set {DIR_VARIABLE} to that directory."
         )
     at = decide.place(
         wanted.listen or _EVERYWHERE, wanted.advertise, default_host(), tls=not wanted.no_tls

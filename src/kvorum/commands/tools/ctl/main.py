@@ -15,6 +15,8 @@ from kvorum.commands.tools.options import Invocation
 
 _OBJECTS: Final = 200_000
 """The garbage collector only runs after this number of new objects. Most commands finish before."""
+_WITHOUT_SERVER: Final = frozenset(("completion", "help", "options", "version"))
+"""The commands that do not connect to a server."""
 
 
 def start() -> NoReturn:
@@ -35,7 +37,8 @@ def run(call: Invocation) -> int:
     """Run a command. Its flags may also come from etcdctl's environment variables, or from the file
     of a member that ``kvorum up`` created on this machine."""
     add_environment(call, os.environ)
-    add_own_member(call, os.environ)
+    if call.path[1:] and call.path[1].name not in _WITHOUT_SERVER:
+        add_own_member(call, os.environ)
     if call["debug"]:
         from kvorum.commands.tools.ctl.options import show_values
 

@@ -1,0 +1,41 @@
+"""Reads the addresses and credentials that a member keeps in its directory for its clients.
+
+``kvorum up`` and ``embed.join`` write the file. ``kvorumctl`` and the client read it.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+DIR_VARIABLE: Final = "KVORUM_DIR"
+"""The environment variable that names the directory."""
+ACCESS_FILE: Final = "kvorumctl.env"
+"""It contains etcdctl's environment variables, as lines of ``NAME=value``."""
+
+
+def read_variables(path: str) -> dict[str, str]:
+    """Return the variables in a file with lines of ``NAME=value``. Raises OSError, and ValueError
+    if it is not UTF-8."""
+    with open(path, encoding="utf-8") as file:
+        return dict(line.rstrip("\n").partition("=")[::2] for line in file)
+
+
+def read_access(directory: str) -> dict[str, str]:
+    """Return etcdctl's variables for the member in the directory that `DIR_VARIABLE` names. Raises
+    ValueError unless they name a server, because a default could belong to another cluster."""
+    try:
+        variables = read_variables(os.path.join(directory, ACCESS_FILE))
+    except FileNotFoundError:
+        reason = "does not exist"
+        if os.path.isdir(directory):
+            reason = f"has no {ACCESS_FILE}: it is not a member's directory, or not yet"
+    except OSError as error:
+        reason = f"cannot be read: {(error.strerror or 'unknown error').lower()}"
+    except ValueError:
+        reason = f"has a damaged {ACCESS_FILE}"
+    else:
+        if variables.get("ETCDCTL_ENDPOINTS"):
+            return variables
+        reason = f"has no ETCDCTL_ENDPOINTS in its {ACCESS_FILE}"
+    raise ValueError(f"{DIR_VARIABLE} is set, but {os.path.abspath(directory)} {reason}")

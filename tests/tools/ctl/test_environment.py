@@ -1,0 +1,37 @@
+"""A variable that cannot be used is an error, because the default may be another cluster."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from kvorum.commands.tools.ctl.main import main
+
+
+@pytest.fixture(autouse=True)
+def directory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    for name in [name for name in os.environ if name.startswith("ETCDCTL_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("KVORUM_DIR", str(tmp_path))
+
+
+@pytest.mark.parametrize("flags", [[], ["--cacert=ca.pem"], ["--user=ada:secret"]])
+def test_a_directory_without_a_member(
+    flags: list[str], tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert main([*flags, "del", "precious"]) == 128
+    assert f"KVORUM_DIR is set, but {tmp_path} has no kvorumctl.env" in capfd.readouterr().err
+
+
+def test_commands_without_a_server_still_work() -> None:
+    assert main(["version"]) == main(["help"]) == main(["options"]) == 0
+
+
+def test_an_invalid_value(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("ETCDCTL_INSECURE_TRANSPORT", "no")
+    assert main(["get", "key"]) == 128
+    assert "ETCDCTL_INSECURE_TRANSPORT cannot be used" in capfd.readouterr().err
