@@ -112,6 +112,8 @@ _TRANSIENT: Final = frozenset(
     {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.INTERNAL}
 )
 """Status codes that do not depend on the request itself."""
+_ENDED_CONTEXT: Final = frozenset({"context canceled", "context deadline exceeded"})
+"""etcd 3.5 reports these with the code UNKNOWN, although the request may have taken effect."""
 _DENIED: Final = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED})
 _COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
 # The gRPC status of these is ambiguous: etcd returns InvalidArgument for a wrong password and for a
@@ -132,7 +134,7 @@ def is_undone(error: RpcError) -> bool:
 
 def is_passing(error: RpcError) -> bool:
     """Whether the same request may succeed later, or on another server."""
-    return error.code in _TRANSIENT or is_undone(error)
+    return error.code in _TRANSIENT or error.message in _ENDED_CONTEXT or is_undone(error)
 
 
 def explained(error: RpcError, *, undone: bool = True, endpoint: str = "") -> Error:
