@@ -218,3 +218,14 @@ def test_release_tells_of_a_loss(db: Client) -> None:
         breakable.release()
     breakable.acquire()
     breakable.release()
+
+
+def test_a_holder_that_misses_its_heartbeat_is_replaced(db: Client) -> None:
+    hung, successor = db.lead("leader", ttl=2), db.lead("leader", ttl=2)
+    lead = hung.acquire()
+    lead.heartbeat(0.1)
+    assert successor.acquire(blocking_timeout=60)
+    assert not lead.held
+    with pytest.raises(Lost):
+        hung.release()
+    successor.release()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import time
 
+from kvorum.client.arguments import seconds
+
 
 def now() -> float:
     """Return the time in seconds, by a clock that also counts while this machine is suspended,
@@ -28,6 +30,7 @@ class Lease:
         """The lifetime granted by the server, in seconds. etcd grants a minimum of about two."""
         self._until = until
         self._process = os.getpid()
+        self._next_heartbeat = float("inf")
 
     @property
     def held(self) -> bool:
@@ -35,6 +38,16 @@ class Lease:
         treats the lease as expired no later than the server does. Always false in a forked
         process."""
         return now() < self._until and self._process == os.getpid()
+
+    def heartbeat(self, timeout: float) -> None:
+        """Report progress, and promise to do so again within `timeout` seconds. If the program
+        misses that, the client stops renewing the lease. It is then lost, and another program can
+        take over once its `ttl` has passed.
+
+        Until the first call, the lease is renewed for as long as the process lives, even if the
+        code that holds it hangs.
+        """
+        self._next_heartbeat = now() + seconds("timeout", timeout, some=True)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id:x}, {'held' if self.held else 'not held'}>"

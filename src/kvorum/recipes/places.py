@@ -31,6 +31,11 @@ class Place:
         treats the lease as expired no later than the server does."""
         return self.lease.held
 
+    def heartbeat(self, timeout: float) -> None:
+        """Report progress, and give up the place unless this is called again within `timeout`
+        seconds. Without this, a program that hangs keeps its place. See `Lease.heartbeat`."""
+        self.lease.heartbeat(timeout)
+
     @property
     def token(self) -> int:
         """A number that grows each time the place changes hands."""

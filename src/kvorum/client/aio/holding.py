@@ -122,6 +122,9 @@ class Leased(Thing[T]):
             if left <= 0:
                 self.lose("it could not be renewed in time")
                 return
+            if begun > self.lease._next_heartbeat:
+                self.lose("the program has missed a heartbeat")
+                return
             try:
                 answer = await self._transport.run(
                     self._view.session.ask(KEEP_ALIVE, request, min(left, self._view.timeout))
