@@ -102,6 +102,14 @@ test-second: $(VENV)/.ready
 test-portable: $(VENV)/.ready
 	KVORUM_PLAIN=1 KVORUM_PORTABLE=1 $(PYTEST) -m "not interop" tests/client tests/recipes
 
+# Test the client and the recipes under gevent, without and with TLS: see tests/support/tls_front.py.
+GEVENT_TESTS ?= tests/client tests/recipes
+test-gevent: test-gevent-plain test-gevent-tls
+
+test-gevent-tls: export KVORUM_TLS = 1
+test-gevent-plain test-gevent-tls: $(VENV)/.ready
+	KVORUM_PLAIN=1 $(subst -m pytest,-m gevent.monkey --module pytest,$(PYTEST)) -m "not interop" $(GEVENT_TESTS)
+
 $(VENV)-%/.ready: BIN = $(@D)/bin
 $(VENV)-%/.ready: $(PROJECT)
 	@echo "Installing Kvorum and its tests for Python $*. This takes about 20 seconds."
@@ -301,6 +309,7 @@ lock: setup
 	$(BIN)/python -m pip freeze --all --exclude pip --exclude-editable > requirements.lock
 
 .PHONY: setup run test test-second test-portable test-compiled etcd37 check fix interop crash chaos soak sim fuzz bench \
+	test-gevent test-gevent-plain test-gevent-tls \
 	damage-matrix docs recording pb settings blocking lock release upgrade torch \
 	test-installed $(addprefix test-installed-,$(PARTS) rest plain) \
 	$(addprefix interop-,$(OTHER_PARTS)) $(addprefix test-,$(PARTS) rest) \

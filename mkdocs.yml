@@ -22,6 +22,7 @@ nav:
       - queues.md
       - recipes.md
       - asyncio.md
+      - gevent.md
       - failures.md
       - embedding.md
       - programs.md

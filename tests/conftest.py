@@ -31,6 +31,7 @@ from support.binaries import Binaries, kvorum_binary, reference_binaries
 from support.member import MemberFactory
 from support.need import allow, need
 from support.seeds import fresh_seed
+from support.tls_front import WITH_TLS, encrypting
 
 # How long a test takes says nothing: others run beside it. Each run draws other examples.
 settings.register_profile("kvorum", deadline=None, max_examples=50)
@@ -95,6 +96,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if not OTHERS.isdisjoint(getattr(item, "fixturenames", ())):
             item.add_marker("interop")
+
+
+@pytest.fixture(scope="session", autouse=WITH_TLS)
+def _tls_everywhere(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    with encrypting(tmp_path_factory.mktemp("front")):
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import _thread
 import asyncio
+import os
 import signal
 import socket
 import socketserver
@@ -12,6 +13,7 @@ import time
 from collections.abc import Iterator
 
 import pytest
+from support.green import GEVENT
 from support.member import Member
 from support.portable import PORTABLE
 
@@ -63,6 +65,8 @@ def test_ctrl_c_ends_a_call_to_a_server_that_hangs(kvorum_factory: Factory) -> N
     def press() -> None:
         if PORTABLE:  # as on Windows, this does not end a system call
             _thread.interrupt_main()
+        elif GEVENT:
+            os.kill(os.getpid(), signal.SIGINT)
         else:
             signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 

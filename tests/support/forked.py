@@ -289,4 +289,5 @@ def _live(
 
 
 if __name__ == "__main__":
+    os.set_blocking(int(sys.argv[1]), True)  # gevent creates non-blocking sockets
     _launch(socket.socket(fileno=int(sys.argv[1])))

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import ssl
 from contextlib import suppress
-from ssl import SSLContext
 from typing import Final
 
 from kvorum.common.net.credentials import Credentials
@@ -28,8 +28,12 @@ class FreshCredentials(Credentials):
     """Credentials that use the newest valid files for each new connection."""
 
     @property
-    def context(self) -> SSLContext:
+    def context(self) -> ssl.SSLContext:
         self.renew()
+        # gunicorn's workers apply gevent's patches after the fork, which replace this class.
+        if not isinstance(self._loaded.context, ssl.SSLContext):
+            with suppress(BadCredentials):
+                self._loaded = self._load()
         return super().context
 
     def renew(self) -> bool:

@@ -152,6 +152,7 @@ def _live(folder: str, settings: dict[str, Any], channel: int) -> NoReturn:
         os.close(log)
         from kvorum.testing.serving import live
 
+        os.set_blocking(channel, True)  # gevent creates non-blocking sockets
         live(settings, socket.socket(fileno=channel))
     except BaseException:
         traceback.print_exc()

@@ -60,8 +60,11 @@ def tracing(at_line: Callable[[Line], object], files: str = SOURCE) -> Iterator[
     """Call a function before each line of the client's that this thread runs; or of one of its
     files, which takes much less time."""
 
+    thread = threading.get_ident()
+
     def trace(frame: FrameType, event: str, _: object) -> Any:
-        if not frame.f_code.co_filename.startswith(files):
+        # Under gevent, the other threads are traced, too.
+        if threading.get_ident() != thread or not frame.f_code.co_filename.startswith(files):
             return None
         if event == "line":
             at_line((frame.f_code.co_filename, frame.f_lineno))

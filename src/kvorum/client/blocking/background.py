@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import logging
+import os
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
@@ -17,6 +18,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from kvorum.client.aio.keeping import LOOK
 from kvorum.client.aio.transport import Transport
+from kvorum.client.blocking import greenlets
 from kvorum.client.session import Session
 
 T = TypeVar("T")
@@ -37,7 +39,11 @@ class Background:
     def __init__(self, session: Session) -> None:
         self.transport = Transport(session)
         # Windows' default loop would take over the program's wakeup socket for signals.
-        self._loop = asyncio.SelectorEventLoop()
+        new_loop = (
+            greenlets.new_event_loop if greenlets.are_threads() else asyncio.SelectorEventLoop
+        )
+        self._loop = new_loop()
+        self._process = os.getpid()
         self._over = asyncio.Event()
         self._thread = threading.Thread(
             target=_serve,
@@ -52,7 +58,7 @@ class Background:
     @property
     def is_here(self) -> bool:
         """Whether the thread is running. In a fork it is not, because it belongs to the parent."""
-        return self._thread.is_alive()
+        return self._process == os.getpid() and self._thread.is_alive()
 
     def check_caller(self) -> None:
         """Refuse a call from this thread, which would wait for itself."""
@@ -141,16 +147,21 @@ def _serve(
     over: asyncio.Event,
     owner: weakref.ref[Background],
 ) -> None:
+    if greenlets.are_threads():
+        greenlets.isolate()
     thread = threading.current_thread()
     _running[thread] = lambda: loop.call_soon_threadsafe(over.set)
     try:
-        loop.run_until_complete(_stay(transport, over, owner))
+        staying = loop.create_task(_stay(transport, over, owner))
+        while not staying.done():
+            with greenlets.forwarding_interrupts():
+                loop.run_until_complete(staying)
         # At the end of a program, no new thread can start, but this would need one.
         with suppress(RuntimeError):
             loop.run_until_complete(loop.shutdown_default_executor())
     finally:
         loop.close()
-        del _running[thread]
+        _running.pop(thread, None)
 
 
 async def _stay(transport: Transport, over: asyncio.Event, owner: weakref.ref[Background]) -> None:
@@ -181,5 +192,8 @@ def _end(thread: threading.Thread) -> None:
 def end_all() -> None:
     """Stop all threads of clients before the interpreter kills them."""
     for thread in list(_running):
-        if thread.is_alive():  # in a fork they are not, because they belong to the parent
-            _end(thread)
+        _end(thread)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_running.clear)  # the threads belong to the parent

@@ -42,9 +42,8 @@ _LONGEST: Final = 2_000_000.0
 waits."""
 _INEXACT: Final = 0.01
 """How far a wait may deviate from the requested time. Setting a new timeout costs a system call."""
-# The path of ssl.py is derived, because importing that module is slow (see `settings`).
-_SOCKETS: Final = (__file__, socket.__file__, socket.__file__.replace("socket.py", "ssl.py"))
-"""The files in which errors of sockets originate."""
+_TIMER_ERROR: Final = 0.05
+"""Seconds by which a socket's timeout may end early, because clocks are coarse."""
 
 
 class Broken(Exception):
@@ -63,7 +62,7 @@ class Line:
         try:
             self._socket = _connect(url, credentials if url.is_tls else None, until)
         except OSError as error:
-            raise _unreachable(url, str(_meant(error)) or "timed out") from None
+            raise _unreachable(url, str(_meant(error, until)) or "timed out") from None
         self._core = ClientConnection(limits, _nothing, monotonic(), self)
         self._patience = 0.0
         """The socket's timeout, in seconds."""
@@ -167,11 +166,12 @@ class Line:
             socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 
     def _flush(self) -> None:
-        try:
-            while data := self._core.take():
+        while data := self._core.take():
+            began = monotonic()
+            try:
                 self._socket.sendall(data)
-        except OSError as error:
-            raise _meant(error) from None
+            except OSError as error:
+                raise _meant(error, began + self._patience) from None
 
     def _receive(self, until: float) -> None:
         """Process what has arrived, or wait for it. Raises Late, and Broken when the connection has
@@ -179,7 +179,8 @@ class Line:
         if _DELAYS_SIGNALS:
             while until - monotonic() > _SIGNAL_CHECK and not self._readable(_SIGNAL_CHECK):
                 pass
-        left = min(until - monotonic(), _LONGEST)
+        began = monotonic()
+        left = min(until - began, _LONGEST)
         if left <= 0:
             raise Late
         if abs(left - self._patience) > left * _INEXACT:
@@ -188,7 +189,7 @@ class Line:
         try:
             data = self._socket.recv(_CHUNK)
         except OSError as error:
-            raise _meant(error) from None
+            raise _meant(error, began + self._patience) from None
         if not data:
             raise Broken("the server closed the connection")
         self._core.receive(data, monotonic())
@@ -226,13 +227,15 @@ def _readiness(sock: socket.socket) -> Callable[[float], object]:
     return poller.poll
 
 
-def _meant(error: OSError) -> Late | Broken:
-    """Return what a socket's error means. An error that a signal handler has raised in the
-    meantime, such as a time limit, is raised unchanged."""
-    trace = error.__traceback__
-    while trace is not None and trace.tb_next is not None:
-        trace = trace.tb_next
-    if trace is not None and trace.tb_frame.f_code.co_filename not in _SOCKETS:
+def _meant(error: OSError, deadline: float) -> Late | Broken:
+    """Return what a socket's error means. ``deadline`` is when the socket's timeout ends, on the
+    monotonic clock.
+
+    Programs often limit their time with a signal handler that raises TimeoutError. If this error
+    comes neither from the system nor at the deadline, it is theirs, and is raised unchanged.
+    """
+    is_early = monotonic() < deadline - _TIMER_ERROR
+    if isinstance(error, TimeoutError) and error.errno is None and is_early:
         raise error
     return Late() if isinstance(error, TimeoutError) else Broken(str(error))
 
@@ -262,13 +265,17 @@ def _dial(url: URL, until: float) -> socket.socket:
     for limit in (HEAD_START, _LONGEST) if len(found) > 1 else (_LONGEST,):
         for done, number in enumerate(waiting):
             family, _, _, _, address = found[number]
+            began = monotonic()
+            timeout = min(limit, _left(until) / (len(waiting) - done))
             try:
-                return _connected(family, address, min(limit, _left(until) / (len(waiting) - done)))
+                return _connected(family, address, timeout)
             except OSError as error:
-                _meant(error)  # raises the errors of signal handlers
+                _meant(error, began + timeout)  # raises the errors of signal handlers
                 failures[number] = error
         waiting = [number for number in waiting if isinstance(failures[number], TimeoutError)]
-    raise failures.get(0) or OSError("the host name has no address")
+    first = failures.get(0) or OSError("the host name has no address")
+    # Its share of the time may have ended before ``until``.
+    raise OSError("timed out") if isinstance(first, TimeoutError) else first
 
 
 def _connected(family: int, address: Any, timeout: float) -> socket.socket:

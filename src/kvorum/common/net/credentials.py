@@ -7,7 +7,7 @@ import ssl
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from kvorum.common.net.tls.context import AcceptingContext, OpeningContext, verify_as_go
+from kvorum.common.net.tls.context import AcceptingContext, opening_context, verify_as_go
 from kvorum.common.net.tls.files import fingerprint, load_pair, read_revoked, trust
 from kvorum.common.net.tls.lookalikes import Lookalikes
 from kvorum.common.net.tls.names import common_name, is_for
@@ -114,8 +114,7 @@ class Credentials:
         return _Loaded(context, revoked, lookalikes)
 
     def _opening_context(self) -> ssl.SSLContext:
-        context = OpeningContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check = self.check
+        context = opening_context(self.check)
         # As in Go, only names in subjectAltName count.
         context.hostname_checks_common_name = False
         if self.rules.wants_certificate:

@@ -116,19 +116,22 @@ the context. It is a number and not a socket object, because that would close it
 is garbage-collected, and by then the descriptor may belong to another connection."""
 
 
-class OpeningContext(ssl.SSLContext):
-    """The context for outgoing connections. `OPENED` contains the descriptor of each. ``check``
-    raises OSError if a server's certificate is valid, but not allowed."""
+def opening_context(check: Callable[[ssl.SSLObject], None]) -> ssl.SSLContext:
+    """Return a context for outgoing connections. `OPENED` contains the descriptor of each.
+    ``check`` raises OSError if a server's certificate is valid, but not allowed."""
 
-    sslobject_class = OpenedConnection
-    check: Callable[[ssl.SSLObject], None]
+    # Defined here because gevent may replace the base class after this module was imported.
+    class OpeningContext(ssl.SSLContext):
+        sslobject_class = OpenedConnection
 
-    def wrap_bio(self, incoming: Any, outgoing: Any, *args: Any, **named: Any) -> ssl.SSLObject:
-        made = super().wrap_bio(incoming, outgoing, *args, **named)
-        assert isinstance(made, OpenedConnection)
-        made.send_alert, made.outgoing = partial(send_alert, OPENED.get()), outgoing
-        made.check = self.check
-        return made
+        def wrap_bio(self, incoming: Any, outgoing: Any, *args: Any, **named: Any) -> ssl.SSLObject:
+            made = super().wrap_bio(incoming, outgoing, *args, **named)
+            assert isinstance(made, OpenedConnection)
+            made.send_alert, made.outgoing = partial(send_alert, OPENED.get()), outgoing
+            made.check = check
+            return made
+
+    return OpeningContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
 def send_alert(fd: int, alert: bytes) -> None:

@@ -12,6 +12,7 @@ A certificate that could sign others is never added, because OpenSSL would then 
 from __future__ import annotations
 
 import ssl
+from _ssl import _SSLContext
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from functools import cached_property
@@ -40,8 +41,9 @@ class Lookalikes:
         self._added: set[bytes] = set()
         self._end = datetime.max.replace(tzinfo=UTC)
         # Python documents this callback as being for testing and debugging. It is the only way to
-        # see a certificate in time.
-        context._msg_callback = self._look  # type: ignore[attr-defined]
+        # see a certificate in time. The base class is used because gevent's subclass wraps the
+        # callback in code that fails for asyncio's connections.
+        _SSLContext._msg_callback.__set__(context, self._look)  # type: ignore[attr-defined]
 
     @property
     def are_outdated(self) -> bool:
