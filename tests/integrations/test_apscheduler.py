@@ -56,6 +56,13 @@ async def note_later() -> None:
     CALLS.append(threading.current_thread())
 
 
+async def cancel_the_first_time() -> None:
+    CALLS.append(None)
+    if len(CALLS) == 1:
+        asyncio.current_task().cancel()
+        await asyncio.sleep(60)
+
+
 class Fleet:
     """Schedulers that share a prefix."""
 
@@ -225,6 +232,25 @@ def test_a_restart_keeps_the_schedule(fleet: Fleet) -> None:
         first.remove()
 
 
+def test_a_restart_applies_a_new_start_date(fleet: Fleet) -> None:
+    scheduler = fleet.start(paused=True)
+    for year in (2998, 2999):
+        start = f"{year}-01-01"
+        scheduler.add_job(note, "interval", days=1, start_date=start, id="a", replace_existing=True)
+        assert scheduler.get_job("a").next_run_time.year == year
+
+
+def test_a_client_instead_of_a_url(fleet: Fleet) -> None:
+    with Client(fleet.endpoint) as db, db.lock(f"{fleet.prefix}-lock") as lock:
+        store = KvorumJobStore(db.namespace(fleet.prefix), allow=[__name__])
+        scheduler = BackgroundScheduler(jobstores={"default": store})
+        scheduler.start()
+        fleet.start(paused=True).add_job(note)
+        wait_for(lambda: bool(CALLS), "a run")
+        scheduler.shutdown()
+        assert db.get(lock.key)
+
+
 def test_a_change_undoes_no_other(fleet: Fleet) -> None:
     one, other = fleet.start(paused=True, zone="Asia/Tokyo"), fleet.start(paused=True)
     other.add_job(note, "interval", hours=1, id="a")
@@ -383,6 +409,38 @@ def test_a_run_that_the_executor_loses_is_repeated(fleet: Fleet) -> None:
     scheduler.add_job(note, executor="failing")
     fleet.wait_until_empty()
     assert CALLS == [None]
+
+
+@pytest.mark.parametrize(("repeated", "calls"), [([], 2), (["*"], 4)])
+def test_a_cancelled_run_has_not_finished(fleet: Fleet, repeated: list[str], calls: int) -> None:
+    """Two runs are claimed together, and the second one succeeds."""
+
+    async def main() -> None:
+        scheduler = AsyncIOScheduler(jobstores={"default": fleet.store(at_least_once=repeated)})
+        scheduler.start()
+        late = {"hours": 1, "next_run_time": now() - 1.5 * HOUR, "end_date": now()}
+        scheduler.add_job(
+            cancel_the_first_time, "interval", misfire_grace_time=None, coalesce=False, **late
+        )
+        await asyncio.to_thread(fleet.wait_until_empty)
+        scheduler.shutdown()
+        await asyncio.sleep(0)
+
+    asyncio.run(main())
+    assert len(CALLS) == calls
+
+
+def test_a_scheduler_whose_workers_hang_claims_nothing(fleet: Fleet) -> None:
+    stuck = fleet.start(paused=True)
+    stuck.remove_executor("default")
+    stuck.add_executor(ThreadPoolExecutor(1))
+    stuck.add_job(hold, args=["hangs"])
+    stuck.add_job(note, args=["waits"], id="waits")
+    stuck.resume()
+    wait_for(lambda: bool(CALLS), "a run")
+    assert stuck.get_job("waits")
+    fleet.start()
+    wait_for(lambda: CALLS == ["hangs", "waits"], "a run on the other scheduler")
 
 
 def test_an_outage(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -16,14 +17,14 @@ from uuid import uuid4
 from zoneinfo import ZoneInfo
 
 import pytest
-from celery import Celery, beat
+from celery import Celery, Task, beat
 from celery.exceptions import Reject
-from celery.schedules import BaseSchedule, crontab, schedule
+from celery.schedules import BaseSchedule, crontab, schedstate, schedule, solar
 from support.member import Member
 from support.ports import free_port
 from support.wait import wait_for
 
-from kvorum import Client, OutcomeUnknown
+from kvorum import AsyncClient, Client, OutcomeUnknown
 from kvorum.integrations.celery import Entries, Once, Scheduler, _Plan
 
 # --- due times ----------------------------------------------------------------------------------
@@ -94,16 +95,9 @@ def test_crontabs_match_a_scan_of_every_minute(zone: str, start: str) -> None:
             assert made.after(one) == made.after(other - 1) == other
 
 
-def test_other_schedules_do_not_depend_on_the_clock() -> None:
-    class Noon(BaseSchedule):
-        def remaining_estimate(self, last: datetime) -> timedelta:
-            noon = last.replace(hour=12, minute=0, second=0)
-            return noon + timedelta(days=noon < last) - self.now()
-
-        def __reduce__(self) -> Any:
-            raise TypeError("RedBeat's rrule cannot be copied either")
-
-    assert following(plan(Noon()), "2001-01-01T00:00Z", 2) == "01/12:00+0000 02/12:00+0000"
+def test_solar_events_do_not_depend_on_the_clock() -> None:
+    noon = plan(solar("solar_noon", 51.48, 0))
+    assert following(noon, "2001-01-01T00:00Z", 2) == "01/12:03+0000 02/12:04+0000"
 
 
 @pytest.mark.parametrize("rule", [600, crontab("*/10")])
@@ -241,6 +235,14 @@ def test_a_new_schedule_has_no_missed_runs(site: Site) -> None:
         {"options": {"at_least_once": "false"}},
         {"args": "abc"},
         {"tsak": "a"},
+        {"schedule": type("Holiday", (schedule,), {})(60), "options": {}},
+        {"schedule": crontab(nowfun=datetime.now), "options": {}},
+        {"kwargs": {"to": {1: 2}}},
+        {"args": [(1, 2)], "options": {"serializer": "pickle"}},
+        {"options": {"task_id": "a"}},
+        {"options": {"retry": True}},
+        {"options": {"headers": {"due": "now"}}},
+        {"options": {"timezone": "UTC"}},
     ],
 )
 def test_a_wrong_entry_is_not_stored(wrong: dict[str, Any]) -> None:
@@ -276,7 +278,11 @@ def test_invalid_and_disabled_entries_can_be_found(site: Site) -> None:
 
 def test_wrong_settings_stop_beat_with_their_name(site: Site) -> None:
     with pytest.raises(ValueError, match=r"beat_schedule\['a'\] is invalid"):
-        site.beat(site.app(a=often("a", timezone="Mars/Olympus")))
+        site.beat(site.app(a=often("a", timezone="Mars/Olympus") | {"schedule": crontab()}))
+    with pytest.raises(ValueError, match="its schedule raised NotImplementedError"):
+        site.beat(site.app(a={"task": "a", "schedule": BaseSchedule()}))
+    with pytest.raises(TypeError, match="Own overrides is_due"):
+        type("Own", (Scheduler,), {"is_due": lambda *_: (False, 1)})(site.app())
     app = site.app(a=often("a"))
     app.conf.kvorum_ttl = 0.5
     with pytest.raises(ValueError, match="kvorum_ttl"):
@@ -287,7 +293,7 @@ def test_wrong_settings_stop_beat_with_their_name(site: Site) -> None:
 
 
 def test_a_rolling_deployment(site: Site) -> None:
-    """The leader's configuration applies, and a record outlasts a leader without its entry."""
+    """The leader's configuration applies, and runs are not missed while an entry is removed."""
     site.db.put("runs/forgotten", '{"due": 1, "rule": 1}')
     new = {"clock": often("clock"), "new": often("new")}
     leader = site.beat(site.app(**new))
@@ -298,7 +304,8 @@ def test_a_rolling_deployment(site: Site) -> None:
         leader = standby
         site.wait(task)
         site.assert_stopped("new" if task == "old" else "old")
-    assert site.gaps("clock") == site.gaps("new") == {50}
+    assert site.gaps("clock") == {50}
+    assert max(site.gaps("new")) > 150
     assert site.db.get("runs/forgotten") is None
 
 
@@ -310,6 +317,56 @@ def test_a_leader_without_a_broker_steps_down(site: Site, caplog: pytest.LogCapt
     site.beat(site.app(a=often("a")))
     site.wait("a")
     assert ms(site.sent("a")[0].headers["due"]) == start.json()["due"] + 50
+
+
+def test_a_leader_whose_broker_hangs_is_replaced(site: Site) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        app = site.app(f"redis://127.0.0.1:{silent.getsockname()[1]}", a=often("a"))
+        app.conf.kvorum_ttl = 2
+        leader = site.beat(app)
+        with silent.accept()[0]:
+            standby = site.beat(site.app(a=often("a")))
+            site.wait("a")
+            standby.close()
+            app.conf.broker_write_url = "memory://"  # new connections work again
+            count = len(site.sent("a"))
+            wait_for(lambda: leader.tick() and len(site.sent("a")) > count + 2, "a second term")
+    assert site.gaps("a") == {50}
+
+
+def test_a_custom_schedule_decides(site: Site) -> None:
+    is_open = Event()
+
+    class Gated(schedule):
+        def is_due(self, last_run_at: datetime) -> Any:
+            return super().is_due(last_run_at) if is_open.is_set() else schedstate(False, 0.05)
+
+    leader = site.beat(site.app(clock=often("clock"), a={"task": "a", "schedule": Gated(0.05)}))
+    site.wait("clock", 6)
+    assert not site.sent("a")
+    is_open.set()
+    site.wait("a", 3)
+    assert min(site.gaps("a")) >= 50
+    assert len({message.headers["id"] for message in site.sent("a")}) == len(site.sent("a"))
+    is_open.clear()
+    site.assert_stopped("a")
+    leader.add(name="added", **often("added"))
+    site.wait("added")
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+def test_a_client_instead_of_a_url(site: Site, kind: Any) -> None:
+    app, given = site.app(a=often("a")), kind(site.url).typed(dict[str, int])
+    app.conf["CELERY_KVORUM_URL"] = given
+    site.beat(app)
+    site.wait("a")
+    assert site.db.get("runs/a")
+    with closing(Entries(app)) as entries:
+        entries["b"] = often("b")
+    site.wait("b")
+    if kind is Client:
+        with closing(given):
+            assert given.count()
 
 
 def intercept(scheduler: Scheduler, instead: Callable[[Callable[[], Any]], Any]) -> None:
@@ -371,11 +428,22 @@ def test_a_shutdown_finishes_the_run(site: Site) -> None:
 # --- workers ------------------------------------------------------------------------------------
 
 
-def test_once(site: Site) -> None:
+class InContext(Task):
+    """As in Flask's documentation, it does not call super()."""
+
+    calls = 0
+
+    def __call__(self, *args: Any) -> Any:
+        self.calls += 1
+        return self.run(*args)
+
+
+@pytest.mark.parametrize("bases", [(Once,), (Once, InContext), (InContext, Once)])
+def test_once(site: Site, bases: tuple[type, ...]) -> None:
     runs: list[object] = []
     started, finish = Event(), Event()
 
-    @site.app().task(base=Once, shared=False)
+    @site.app().task(base=type("Base", bases, {}), shared=False)
     def work(error: Exception | None = None) -> None:
         runs.append(error)
         started.set()
@@ -407,3 +475,4 @@ def test_once(site: Site) -> None:
         work()
         work()
         assert len(runs) == before + 2
+        assert InContext not in bases or work.calls == len(runs)

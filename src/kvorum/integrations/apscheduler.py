@@ -4,13 +4,14 @@ import json
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
-from datetime import UTC, date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from fnmatch import fnmatchcase
 from importlib import import_module
 from inspect import isfunction
 from time import monotonic
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
+from zoneinfo import ZoneInfo
 
 from apscheduler import events
 from apscheduler.job import Job
@@ -19,7 +20,8 @@ from apscheduler.triggers import calendarinterval, combining, cron, interval
 from apscheduler.triggers.date import DateTrigger
 from apscheduler.util import ref_to_obj
 
-from kvorum import Client, Delete, Entry, Error, Get, Key, Lost, Put, Refused, Transaction
+from kvorum import Delete, Entry, Error, Get, Key, Lost, Put, Refused, Transaction
+from kvorum.integrations._shared import Servers, check_json, connect
 
 _TRIGGERS = {
     "date": DateTrigger,
@@ -38,7 +40,7 @@ _PLAIN = "args", "kwargs", "name", "executor", "misfire_grace_time", "coalesce",
 
 
 class _Job(Job):  # type: ignore[misc]
-    done = False
+    done = is_interrupted = False
     idle_since = 0.0
 
     def _get_run_times(self, now: datetime) -> Any:
@@ -71,7 +73,8 @@ class _Bounded(list[Any]):
 
 
 class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
-    """Store jobs as JSON at `url`, or where etcdctl's environment variables point.
+    """Store jobs as JSON at `url`, which can also be a client. Without it, the environment
+    variables apply, as for ``Client()``.
 
     `allow` lists the modules, or ``module:function`` references, that jobs may call. Jobs run at
     most once, unless their ID matches a pattern in `at_least_once`. The claims of a scheduler that
@@ -80,7 +83,7 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
 
     def __init__(
         self,
-        url: str = "",
+        url: Servers = "",
         *,
         allow: Sequence[str],
         at_least_once: Sequence[str] = (),
@@ -96,8 +99,10 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
         self._running: dict[str, Any] = {}
         self._claim: Any = None  # kept until its outcome is known
         self._failed, self._rejected = False, None
+        self._is_saturated = False  # whether a job was passed over because its executor is busy
+        self._observed: list[Any] = []
         self._leases = ExitStack()
-        self._db = db = Client(*filter(None, [self._url])).namespace("apscheduler/")
+        self._db = db = connect(self._url, "apscheduler/")
         self._lease = self._leases.enter_context(db.lease(ttl=self._ttl))
         wake = scheduler.wakeup
         self._mirror = db.mirror(on_change=lambda _: wake(), max_age=self._ttl).acquire()
@@ -137,7 +142,7 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
             old = current.stored
             if isinstance(job, _Job):  # modify_job: write only what it changed
                 new = {name: new[name] for name in new if new[name] != job.stored.get(name)}
-            elif job is self._rejected and _schedule(new["trigger"]) == _schedule(old["trigger"]):
+            elif job is self._rejected and _is_same_trigger(new["trigger"], old["trigger"]):
                 new = new | {"trigger": old["trigger"], _NEXT: old[_NEXT]}
             new, last = old | new, current.last
             if new[_NEXT] != old[_NEXT] and last and _due(job) <= last.timestamp():
@@ -179,8 +184,8 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
         soon = datetime.now(UTC) + timedelta(seconds=_RETRY)
         with suppress(Exception):  # it would kill the scheduler's thread
             if not self._failed:
-                times = [soon] if self._running else []
                 _, job = next(self._available(), (None, None))
+                times = [soon] if self._running or self._is_saturated else []
                 return min([*times, job.next_run_time] if job else times, default=None)
         return soon
 
@@ -200,19 +205,37 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
                 )
                 if job and (kind == "runs" or busy[job.id] < job.max_instances):
                     found.append((entry, job))
+        self._is_saturated = False
         for entry, job in sorted(found, key=lambda pair: _due(pair[1])):
             here = list(self._running.values()).count(job)  # jobs are compared by ID
             if job.next_run_time and here < job.max_instances:
-                yield entry, job
+                if self._has_free_worker(job.executor):
+                    yield entry, job
+                else:
+                    self._is_saturated = True
+
+    def _has_free_worker(self, alias: str) -> bool:
+        """Whether a job could start now. Otherwise, a scheduler whose workers all hang would keep
+        claiming runs that others could do."""
+        executor = self._scheduler._executors.get(alias)
+        workers = getattr(getattr(executor, "_pool", None), "_max_workers", None)
+        if workers is None:
+            return True
+        claimed = Counter(one.id for one in self._running.copy().values() if one.runner is executor)
+        return bool((claimed | Counter(executor._instances.copy())).total() < workers)
 
     def _prepare(self, entry: Entry, job: Any, now: datetime) -> Any:
         job.runner = self._scheduler._lookup_executor(job.executor)
+        self._observe(job.runner)
         kind, _, name = entry.key.partition("/")
         steps: list[Any] = [Put(entry.key, entry.raw)]
         following = job.next_run_time
         if kind == "runs":
-            job.times = [self._time(one) for one in job.stored["times"]]
+            job.times = [_time(one) for one in job.stored["times"]]
+            if not job.times:
+                raise ValueError("it has no run times")
             job.misfire_grace_time = None
+            self._logger.info("repeating a run of job %r that did not finish", job.id)
         else:
             name, job.times = f"{name}/{entry.mod_revision}", []
             while following and following <= now and len(job.times) < _BACKLOG:
@@ -226,7 +249,6 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
             steps = [Put(entry.key, advanced) if following else Delete(entry.key)]
             if any(fnmatchcase(job.id, pattern) for pattern in self._repeated):
                 steps.append(Put(f"runs/{name}", _json(job.stored | {"times": job.times})))
-        job.end = job.times[-1].timestamp()
         job.trigger = _Decided(job.trigger, following)
         return entry, job, name, steps
 
@@ -254,16 +276,38 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
         self._running[name] = job
         return [job]
 
+    def _observe(self, executor: Any) -> None:
+        """Notice runs that a custom executor reports as successful, but without any event."""
+        if executor in self._observed:
+            return
+        self._observed.append(executor)
+        report = executor._run_job_success
+
+        def succeeded(job_id: str, job_events: list[Any]) -> None:
+            running = () if job_events else self._running.copy().values()
+            for job in running:
+                if job.id == job_id and job.runner is executor and not job.done:
+                    job.done = True  # `_settle` releases it
+                    break
+            report(job_id, job_events)
+
+        executor._run_job_success = succeeded
+
     def _ended(self, event: Any) -> None:
-        ended = event.jobstore, event.job_id, event.scheduled_run_time.timestamp()
+        ended = event.scheduled_run_time.timestamp()
         for name, job in self._running.copy().items():
-            if ended == (self._alias, job.id, job.end):
+            if (event.jobstore, event.job_id) != (self._alias, job.id):
+                continue
+            # APScheduler reports a cancellation or Ctrl-C like an error of the job itself.
+            if not isinstance(event.exception, Exception | SystemExit | None):
+                job.is_interrupted |= any(one.timestamp() == ended for one in job.times)
+            if ended == job.times[-1].timestamp() and not job.is_interrupted:
                 job.done = True
                 with suppress(Error):  # _settle tries again
                     self._release(name, job)
 
     def _settle(self) -> None:
-        """Release finished runs, and those that an executor lost without sending an event."""
+        """Release finished runs, and those that were interrupted or that an executor has lost."""
         len(self._mirror)  # raises Stale in a long outage, instead of waiting for timeouts
         for name, job in self._running.copy().items():
             if not job.runner._instances.get(job.id):
@@ -287,13 +331,16 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
 
     def _dump(self, job: Any) -> dict[str, Any]:
         state = job.__getstate__()
-        self._function(job.func_ref)
         arguments = {"args": list(state["args"]), "kwargs": dict(job.kwargs)}
         try:
-            if json.loads(json.dumps(arguments, allow_nan=False)) != arguments:
-                raise TypeError("use lists instead of tuples, and strings as keys")
-        except (TypeError, ValueError) as error:
+            check_json(arguments)
+        except TypeError as error:
             raise TypeError(f"the arguments of job {job.id!r} are not JSON: {error}") from None
+        if self._function(job.func_ref) != job.func:
+            raise ValueError(
+                f"job {job.id!r} would call {job.func_ref}, which is not the function that was"
+                " passed: define wrappers at the top level of a module, under their own name"
+            )
         del state["id"], state["version"]
         return dict(json.loads(_json(state | arguments | {"trigger": _describe(job.trigger)})))
 
@@ -308,16 +355,19 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
                 **{name: state[name] for name in _PLAIN},
             )
             job.func_ref, job._jobstore_alias, job.stored = state["func"], self._alias, entry.json()
-            job.next_run_time, job.last = self._time(state[_NEXT]), self._time(state.get("last"))
-            job.stored[_NEXT] = job.next_run_time and _plain(job.next_run_time)  # in our zone
+            job.next_run_time, job.last = _time(state[_NEXT]), _time(state.get("last"))
         except Exception as error:
             self._logger.error("skipping %s: %r", entry.key, error)
             return None
         return job
 
-    def _time(self, text: str | None) -> Any:
-        zone = self._scheduler.timezone
-        return None if text is None else datetime.fromisoformat(text).astimezone(zone)
+
+def _time(text: str | None) -> Any:
+    """Parse a time, and keep its offset, because calendar intervals continue from its date."""
+    parsed = None if text is None else datetime.fromisoformat(text)
+    if parsed is not None and parsed.tzinfo is None:
+        raise ValueError(f"{text} has no time zone")
+    return parsed
 
 
 def _key(job_id: str, kind: str = "jobs") -> Key:
@@ -335,11 +385,23 @@ def _json(state: object) -> str:
 def _plain(value: Any) -> Any:
     if isinstance(value, date):
         return value.isoformat()
-    if isinstance(value, timezone):
-        return value.utcoffset(None).total_seconds()
-    if not getattr(value, "key", None):
-        raise TypeError(f"cannot store the time zone {value!r}: use its name")
-    return value.key
+    if not isinstance(value, tzinfo):
+        raise TypeError(f"cannot store {value!r}")
+    if name := _zone_name(value):
+        return name
+    if (offset := value.utcoffset(None)) is None:
+        raise TypeError(
+            f"cannot store the time zone {value}, because other machines need its name: pass a name"
+            ' such as timezone="Europe/Berlin" to the scheduler or the trigger, or set TZ'
+        )
+    return offset.total_seconds()
+
+
+def _zone_name(zone: tzinfo) -> str | None:
+    """Return the name of a zone in the IANA database. A copy in /etc/localtime has none."""
+    with suppress(AttributeError, KeyError, TypeError, ValueError):
+        return ZoneInfo(zone.key).key  # type: ignore[attr-defined]
+    return None
 
 
 def _describe(trigger: Any) -> dict[str, Any]:
@@ -351,6 +413,8 @@ def _describe(trigger: Any) -> dict[str, Any]:
     del state["version"]
     if kind == "interval":
         state["seconds"] = state.pop("interval").total_seconds()
+        if not _zone_name(state["timezone"]):  # the zone only affects how times are shown
+            state["timezone"] = timezone(trigger.start_date.utcoffset())
     elif kind == "cron":
         state |= {one.name: str(one) for one in state.pop("fields") if not one.is_default}
     elif kind == "calendarinterval":
@@ -369,6 +433,18 @@ def _trigger(type: str, **state: Any) -> Any:
     return _TRIGGERS[type](**state)
 
 
-def _schedule(state: dict[str, Any]) -> object:
-    """Leave out the start date, whose default depends on when the program started."""
-    return state | {"start_date": None, "triggers": list(map(_schedule, state.get("triggers", ())))}
+def _is_same_trigger(new: dict[str, Any], old: dict[str, Any]) -> bool:
+    """Compare two stored triggers. A start date does not count if it comes from the clock, as the
+    defaults do, because it is then different each time the program starts."""
+    parts, old_parts = new.get("triggers", ()), old.get("triggers", ())
+    if len(parts) != len(old_parts) or not all(map(_is_same_trigger, parts, old_parts)):
+        return False
+    ignored: dict[str, Any] = {"triggers": None}
+    if start := new.get("start_date"):
+        parsed = datetime.fromisoformat(start)
+        is_today = parsed.tzinfo is None and abs(parsed.date() - datetime.now(UTC).date()).days <= 1
+        if parsed.microsecond or is_today:
+            ignored["start_date"] = None
+    if new["type"] == "interval":
+        ignored["timezone"] = None
+    return new | ignored == old | ignored

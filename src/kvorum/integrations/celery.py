@@ -7,12 +7,12 @@ import logging
 import socket
 import sys
 import time
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
-from functools import cached_property
+from functools import cached_property, wraps
 from queue import Empty, SimpleQueue
-from threading import Event, Thread
+from threading import Event, Thread, current_thread
 from typing import Any, Final
 from uuid import NAMESPACE_URL, uuid4, uuid5
 from zoneinfo import ZoneInfo
@@ -22,6 +22,7 @@ from celery.exceptions import Ignore, Reject
 
 from kvorum.client import Client, Delete, Get, Key, Lock, Mirror, Put
 from kvorum.client.errors import Error, Lost, OutcomeUnknown, Unavailable
+from kvorum.integrations._shared import check_json, connect
 
 log = logging.getLogger(__name__)
 
@@ -29,10 +30,15 @@ _DAY: Final = 86_400
 _NEVER: Final = 2**62
 _CRON: Final = ("minute", "hour", "day_of_week", "day_of_month", "month_of_year")
 _KINDS: Final = ("entries", "disabled", "runs")
+_POLL_MS: Final = 5000
+"""The longest time between two calls of a custom schedule's ``is_due``."""
+_MAX_BACKOFF_SECONDS: Final = 600
+_UNUSED_HOOKS: Final = ("apply_entry", "is_due", "populate_heap", "reserve")
+"""Methods of Celery's scheduler that this one never calls."""
 
 
 def _connect(app: Any) -> Client:
-    return Client(*filter(None, [app.conf.get("kvorum_url")])).namespace("celery/")
+    return connect(app.conf.get("kvorum_url"), "celery/")
 
 
 def _ttl(app: Any) -> int:
@@ -47,10 +53,18 @@ def _now() -> int:
     return time.time_ns() // 1_000_000
 
 
+def _is_predictable(schedule: Any) -> bool:
+    """Whether the due times can be computed in advance. Subclasses and other clocks can change them
+    in any way, so those schedules must be asked, as Celery's own scheduler does."""
+    is_builtin = type(schedule) in (schedules.schedule, schedules.crontab, schedules.solar)
+    is_patched = not vars(schedule).keys().isdisjoint(("is_due", "now", "remaining_estimate"))
+    return is_builtin and not is_patched and schedule.nowfun is None
+
+
 def _encode(schedule: Any) -> Any:
-    if isinstance(schedule, schedules.crontab):
+    if type(schedule) is schedules.crontab:
         return {field: sorted(getattr(schedule, field)) for field in _CRON}
-    return schedule.seconds if isinstance(schedule, schedules.schedule) else None
+    return schedule.seconds if type(schedule) is schedules.schedule else None
 
 
 def _decode(text: str | bytes) -> dict[str, Any]:
@@ -69,14 +83,25 @@ class Entries(MutableMapping[str, dict[str, Any]]):
 
     def __setitem__(self, name: str, value: dict[str, Any]) -> None:
         entry = beat.ScheduleEntry(name, app=self._app, **value)
-        _Plan(entry).after(_now())
+        plan = _Plan(entry)
         schedule = _encode(entry.schedule)
-        if not schedule or entry.schedule.nowfun or getattr(entry.schedule, "relative", 0):
-            raise ValueError(f"only plain intervals and crontabs can be stored: {entry.schedule}")
+        if not schedule or plan.is_polled or getattr(entry.schedule, "relative", False):
+            raise ValueError(
+                f"only plain intervals and crontabs can be stored, not {entry.schedule} of the"
+                f" class {type(entry.schedule).__name__}: put this entry into beat_schedule"
+            )
+        plan.check()
         stored = {field: getattr(entry, field) for field in ("task", "args", "kwargs", "options")}
         stored |= {"schedule": schedule, "since": entry.last_run_at.timestamp()}
         if not isinstance(entry.args, list | tuple):
             raise TypeError(f"the args of {name!r} must be a list or a tuple")
+        task = self._app.tasks.get(entry.task)
+        default = task.serializer if task else self._app.conf.task_serializer
+        is_json = entry.options.get("serializer", default) == "json"
+        try:
+            check_json([*entry.args, dict(entry.kwargs)], allow_tuples=is_json)
+        except TypeError as error:
+            raise TypeError(f"the arguments of {name!r} cannot be stored: {error}") from None
         self._db.put(f"beat/entries/{name}", json.dumps(stored), retry=True)
 
     def __getitem__(self, name: str) -> dict[str, Any]:
@@ -124,7 +149,8 @@ class Entries(MutableMapping[str, dict[str, Any]]):
 
 
 class _Plan:
-    """When an entry is due. This depends only on the entry and on its last recorded run."""
+    """When an entry is due. This depends only on the entry and on its last recorded run, unless
+    the schedule `is_polled`."""
 
     last = wake = 0
     guards: list[Any]
@@ -140,11 +166,15 @@ class _Plan:
         self.catch_up = int(1000 * catch_up)
         if not entry.task or not isinstance(entry.schedule, schedules.BaseSchedule):
             raise ValueError(f"entry {entry.name!r} needs a task and a schedule")
+        self.is_polled = not _is_predictable(entry.schedule)
+        self._reject_unusable_options()
         zone = entry.schedule.now().tzinfo
         name = self.options.pop("timezone", getattr(zone, "zone", None))  # pytz has a `zone`
         self.zone = ZoneInfo(name) if name else zone
         self.rule, self.deadline = _encode(entry.schedule), _NEVER
-        if isinstance(self.rule, dict):
+        if self.is_polled:
+            self.rule = f"is_due of {type(entry.schedule).__name__}"
+        elif isinstance(self.rule, dict):
             self.rule["timezone"] = str(self.zone)
             self.deadline = 1000 * (entry.app.conf.beat_cron_starting_deadline or _NEVER)
         elif self.rule is None:
@@ -152,9 +182,45 @@ class _Plan:
         elif not self.rule >= 0.001:
             raise ValueError(f"the interval of {entry.name!r} must be at least 0.001 seconds")
 
+    def _reject_unusable_options(self) -> None:
+        entry, reasons = self.entry, {"task_id": "each run has its own ID"}
+        if entry.options.get("retry") or "retry_policy" in entry.options:
+            reasons |= dict.fromkeys(("retry", "retry_policy"), "use at_least_once instead")
+        if self.is_polled:
+            reasons |= dict.fromkeys(("catch_up", "timezone"), "its schedule decides when it runs")
+        elif type(entry.schedule) is schedules.schedule and not entry.schedule.relative:
+            reasons["timezone"] = "an interval has no time zone"
+        for option in sorted(reasons.keys() & entry.options):
+            raise ValueError(f"{entry.name!r} cannot have the option {option}: {reasons[option]}")
+        if "due" in (entry.options.get("headers") or {}):
+            raise ValueError(f"{entry.name!r} cannot have the header due: the scheduler sets it")
+        if type(entry).is_due is not beat.ScheduleEntry.is_due:
+            raise ValueError(f"override is_due in the schedule of {entry.name!r}, not in its entry")
+
+    def check(self) -> None:
+        """Raise an exception if the schedule does not work."""
+        if self.is_polled:
+            self.entry.is_due()
+        else:
+            self.after(_now())
+
+    def poll(self) -> bool:
+        """Ask the schedule whether it is due, and set `wake` to when it wants to be asked again."""
+        schedule, elapsed = self.entry.schedule, timedelta(seconds=time.time() - self.last / 1000)
+        now = schedule.now()  # its clock may differ from the system's
+        last = (
+            (now.astimezone(UTC) - elapsed).astimezone(now.tzinfo) if now.tzinfo else now - elapsed
+        )
+        is_due, seconds = schedule.is_due(last)
+        wait = round(1000 * seconds) if isinstance(seconds, int | float) else _POLL_MS
+        self.wake = _now() + max(min(wait, _POLL_MS), 1)
+        return bool(is_due)
+
     def after(self, moment: int) -> int:
-        """Return the first due time after `moment`."""
+        """Return the first due time after `moment`, or for a polled schedule, when to ask it."""
         schedule = self.entry.schedule
+        if self.is_polled:
+            return 0
         if isinstance(self.rule, dict):
             return self._cron(moment / 1000)
         if isinstance(self.rule, float) and not (schedule.relative and self.rule >= 60):
@@ -162,7 +228,7 @@ class _Plan:
             return moment + every - (moment - self.last) % every
         # Ask other schedules with a stopped clock, and late enough not to get the same event.
         then = datetime.fromtimestamp(moment // 1000 + 1, self.zone)
-        stopped = object.__new__(type(schedule))  # `copy` fails for RedBeat's rrule
+        stopped = object.__new__(type(schedule))
         vars(stopped).update(vars(schedule), nowfun=lambda: then)
         left = stopped.remaining_estimate(then)
         return _NEVER if left is None else 1000 * round(then.timestamp() + left.total_seconds())
@@ -191,6 +257,8 @@ class _Plan:
 
     def due(self, now: int) -> int:
         """Return the oldest due time within `catch_up`, or else the latest one."""
+        if self.is_polled:
+            return _now() + 1  # not before the moment at which it was due
         span = max(self.catch_up, 1)
         while (due := self.after(max(self.last, now - span))) > now and now - span > self.last:
             span *= 2
@@ -207,23 +275,51 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     _lead: Lock | None = None
 
     def setup_schedule(self) -> None:
+        for hook in _UNUSED_HOOKS:
+            if getattr(type(self), hook) is not getattr(beat.Scheduler, hook):
+                raise TypeError(
+                    f"{type(self).__name__} overrides {hook}, which this scheduler never calls:"
+                    " override apply_async, or the is_due of a schedule"
+                )
         self.update_from_dict(self.app.conf.beat_schedule)
         self.install_default_entries(self.schedule)
         for entry in self.schedule.values():
             try:
-                _Plan(entry).after(_now())
+                _Plan(entry).check()
             except Exception as error:
-                raise ValueError(f"beat_schedule[{entry.name!r}] is invalid: {error}") from None
+                reason = str(error) or f"its schedule raised {error!r}"
+                raise ValueError(f"beat_schedule[{entry.name!r}] is invalid: {reason}") from None
         self._ttl = _ttl(self.app)
         self._db, self._closed = _connect(self.app).namespace("beat/"), Event()
         self._changed = SimpleQueue[str]()
+        self._polled: dict[str, int] = {}
+        """When to ask each polled schedule again after its last run."""
+        self._hung: list[Thread] = []
+        self._held_at = 0.0
 
     def tick(self) -> float:
         # In a thread, SIGTERM cannot interrupt a run between recording and sending it.
-        if self._thread is None:
+        if self._thread is None or self._abandon_hung_thread():
             self._thread = Thread(target=self._campaign, daemon=True)
             self._thread.start()
         return 1
+
+    def _abandon_hung_thread(self) -> bool:
+        """Return whether to start a new thread, because this one has lost the leadership without
+        noticing. It cannot be interrupted, so each further one makes the wait twice as long."""
+        lead = self._lead
+        if lead is None or lead.held:
+            self._held_at = time.monotonic()
+            return False
+        self._hung = [thread for thread in self._hung if thread.is_alive()]
+        backoff = min(self._ttl << len(self._hung), _MAX_BACKOFF_SECONDS)
+        if time.monotonic() - self._held_at < backoff or self._closed.is_set():
+            return False
+        log.warning("beat: A call hangs, probably to the broker. Trying again without it")
+        assert self._thread is not None
+        self._hung.append(self._thread)
+        self._lead = None
+        return True
 
     def close(self) -> None:
         if self._thread and not self._closed.is_set():
@@ -235,7 +331,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def _campaign(self) -> None:
         self.app.set_current()
         election, pause = self._db.lead("leader", value=socket.gethostname(), ttl=self._ttl), 0.0
-        while not self._closed.is_set():
+        while not self._closed.is_set() and current_thread() is self._thread:
             began = time.monotonic()
             try:
                 log.info("beat: Standing by behind %s", election.contenders() or "nobody")
@@ -246,21 +342,30 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                     log.info("beat: Leading")
                     self._serve(self._lead, keys)
             except Exception as error:  # such as a broker that another machine may reach
-                self._lead = None
+                if current_thread() is self._thread:
+                    self._lead = None
                 pause = min(pause + 0.5, 5) if time.monotonic() - began < 1 else 0.5
                 if not self._closed.wait(pause):
                     log.warning("beat: Not leading: %r", error)
 
     def _serve(self, lead: Lock, keys: Mirror[bytes]) -> None:
         plans: dict[str, _Plan] = {}
-        changed = [*keys, *(f"entries/{name}" for name in self.schedule)]
+        configured: dict[str, dict[str, Any]] = {}
+        changed, compared = [*keys], 0
         while lead.held and not self._closed.is_set():
+            lead.heartbeat(self._ttl + 1)  # the wait below takes up to a second
+            if abs(_now() - compared) >= 1000:  # programs can call `add`, or change `schedule`
+                earlier, compared = configured, _now()
+                configured = {name: dict(one) for name, one in self.schedule.copy().items()}
+                names = [n for n in earlier | configured if earlier.get(n) != configured.get(n)]
+                changed += [f"entries/{name}" for name in names]
             for name in {key.partition("/")[2] for key in changed if key.startswith(_KINDS)}:
+                lead.heartbeat(self._ttl + 1)
                 plans.pop(name, None)
                 if plan := self._plan(name, lead, keys):
                     plans[name] = plan
             now, changed = _now(), []
-            if due := [plan for plan in plans.values() if plan.wake <= now]:
+            if due := [plan for plan in plans.values() if plan.wake <= now and self._is_due(plan)]:
                 self._run(due, lead)
                 keys.wait(timeout=10)
             wake = min([now + 1000, *(plan.wake for plan in plans.values())])
@@ -269,6 +374,17 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                     seconds = 0 if changed else max(wake - _now(), 0) / 1000
                     changed.append(self._changed.get(timeout=seconds))
 
+    def _is_due(self, plan: _Plan) -> bool:
+        if not plan.is_polled:
+            return True
+        try:
+            is_due = plan.poll()
+        except Exception as error:
+            log.error("beat: The schedule of %r has failed: %r", plan.entry.name, error)
+            is_due, plan.wake = False, _now() + _POLL_MS
+        self._polled[plan.entry.name] = plan.wake
+        return is_due
+
     def _plan(self, name: str, lead: Lock, keys: Mirror[bytes]) -> _Plan | None:
         stored, disabled, run = found = [keys.get(f"{kind}/{name}") for kind in _KINDS]
         guards = [e or Key(f"{kind}/{name}").missing for kind, e in zip(_KINDS, found, strict=True)]
@@ -276,15 +392,23 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         with suppress(Exception):  # an invalid record is replaced
             last, rule = (int(run.json()["due"]), run.json()["rule"]) if run else (0, None)
         if not stored and name not in self.schedule:
-            if run and last < _now() - 30_000 * _DAY:  # until then, another version may lead
+            # The record is kept for a while, so that an old `last_run_at` does not count again.
+            if run and last < _now() - 30_000 * _DAY:
                 self._db.commit(Delete(run.key), when=[lead, *guards], retry=True)
+            elif run and rule != "disabled":  # if it returns, the runs in between were not missed
+                value = json.dumps({"due": max(last, _now()), "rule": "disabled"})
+                self._db.commit(Put(run.key, value), when=[lead, *guards], retry=True)
             return None
         try:
             entry = stored and self.Entry(name, app=self.app, **_decode(stored.value))
             plan = _Plan(entry or self.schedule[name])
             plan.last, plan.guards = last, guards
             plan.wake = plan.after(last if rule == plan.rule else _now())
-            since = int(entry.last_run_at.timestamp() * 1000) if entry else 0
+            if plan.is_polled:
+                plan.wake = self._polled.get(name, 0)
+            has_start = entry or "last_run_at" in dict(self.app.conf.beat_schedule.get(name, ()))
+            start = plan.entry.schedule.maybe_make_aware(plan.entry.last_run_at)
+            since = int(start.timestamp() * 1000) if has_start else 0
         except Exception as error:
             log.error("beat: Skipping the invalid entry %r: %r", name, error)
             return None
@@ -322,8 +446,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             for plan in plans:
                 if not lead.held or self._closed.is_set():
                     return
+                lead.heartbeat(self._ttl + 1)
                 due = plan.due(_now())
-                if due > plan.wake:
+                if due > plan.wake and not plan.is_polled:
                     log.warning("beat: Skipping missed runs of %r", plan.entry.name)
                 if _now() - due > plan.deadline:
                     self._record(plan, due, lead)
@@ -339,9 +464,11 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def _send(self, plan: _Plan, due: int, producer: Any) -> bool:
         entry, when = plan.entry, datetime.fromtimestamp(due / 1000, UTC).isoformat()
         log.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
+        # A repetition must have the same ID, although a polled schedule has no fixed due time.
+        run = f"after {plan.last}" if plan.is_polled else when
         try:
             options = plan.options | {
-                "task_id": str(uuid5(NAMESPACE_URL, f"{entry.task} {entry.name} {when}")),
+                "task_id": str(uuid5(NAMESPACE_URL, f"{entry.task} {entry.name} {run}")),
                 "headers": {**(plan.options.get("headers") or {}), "due": when},
                 "retry": False,  # a retry could double the message
             }
@@ -362,9 +489,23 @@ class Once(Task):  # type: ignore[misc]
     def _db(self) -> Client:
         return _connect(self.app)
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        if not self.request.get("due"):  # not from the scheduler
-            return super().__call__(*args, **kwargs)
+    def __init_subclass__(cls, **options: Any) -> None:
+        # Many base classes, such as the one from Flask's documentation, override __call__ without
+        # calling super(). So this wraps whichever one the task ends up with.
+        super().__init_subclass__(**options)
+        call = cls.__call__
+
+        @wraps(call)
+        def call_once(self: Once, *args: Any, **kwargs: Any) -> Any:
+            request = self.request
+            if not request.get("due") or request.get("kvorum_once"):  # not scheduled, or nested
+                return call(self, *args, **kwargs)
+            request.kvorum_once = True
+            return self._once(lambda: call(self, *args, **kwargs))
+
+        cls.__call__ = call_once
+
+    def _once(self, run: Callable[[], Any]) -> Any:
         key = f"done/{self.request.id}.{self.request.retries}"
         while True:
             with suppress(Lost, Unavailable, OutcomeUnknown), ExitStack() as stack:
@@ -376,7 +517,7 @@ class Once(Task):  # type: ignore[misc]
         try:
             if is_done:
                 raise Ignore("repetition")
-            return self.run(*args, **kwargs)
+            return run()
         finally:
             with suppress(Error), lock:
                 if not is_done and not isinstance(sys.exception(), SystemExit | Reject):
