@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.commands.copies.addresses import AddressList
 from kvorum.commands.copies.agreement import CopyStage, CopyState, Greeting, advance
-from kvorum.commands.copies.seats import Seat, next_change
+from kvorum.commands.copies.seats import Request, Seat, next_change
 from kvorum.commands.up.errors import Trouble
 
 
@@ -135,8 +135,55 @@ A, B, C, D = (Seat(number, address) for number, address in enumerate("abcd"))
     ],
 )
 def test_the_next_change(seats: list[Seat], spares: str, expected: str | None) -> None:
-    change = next_change(seats, spares, leader=A.id, members=3, patience=60)
+    requests = [Request(one.address, 3, leaves=one.leaves) for one in seats if not one.away]
+    requests += [Request(address, 3) for address in spares]
+    change = next_change(seats, requests, leader=A.id, patience=60)
     assert (change and f"{change.verb} {change.address}") == expected
+
+
+@pytest.mark.parametrize(
+    ("voters", "running", "expected"),
+    [
+        ("a", "a1 b3", "a"),
+        ("a", "a1 b3 c3", "abc"),
+        ("a", "a1- b3", "b"),
+        ("a", "a1 b5 c5 d5", "abc"),
+        ("abc", "a3 b3 c3 d5", "abc"),
+        ("abc", "a3 b3 c3 d5 e5", "abcde"),
+        ("abc", "a3- b3 c3 d5", "bcd"),
+        ("abcde", "a3- b3 c3 d5 e5", "abcde"),
+        ("abcde", "a3 b3 c3 d5 e5", "abcde"),
+        ("abcde", "a3 b3 c3 d5 e5-", "abc"),
+        ("abcde", "a3 b3 c3 d3 e3", "abc"),
+        ("abcde", "a3 b5 c5", "abc"),
+        ("abcde", "a5 b5 c5-", "abcde"),
+        ("abcde", "d3 b3 c3 a3 e3", "abc"),
+        ("abc", "a1 b3- c3-", "a"),
+        ("abc", "a3 b3-", "abc"),
+        ("abcd", "a5 b5 c5 d5", "abcd"),
+    ],
+)
+def test_resizing(voters: str, running: str, expected: str) -> None:
+    """``a3-`` is the copy a with ``members=3``, which is leaving. Each lists as many copies as it
+    asks for. The first one leads, and voters that are not running have been away for 5 seconds."""
+    requests = [Request(w[0], int(w[1]), "abcde"[: int(w[1])], "-" in w) for w in running.split()]
+    leaves = {one.address: one.leaves for one in requests}
+    members, leader = set(voters), ord(running[0])
+    for _ in range(10):
+        seats = [
+            Seat(ord(one), one, away=0 if one in leaves else 5, leaves=leaves.get(one, False))
+            for one in sorted(members)
+        ]
+        if (change := next_change(seats, requests, leader=leader, patience=60)) is None:
+            break
+        if change.verb == "transfer leadership to":
+            leader = change.id
+            continue
+        assert change.id != leader
+        members ^= {change.address}
+        if change.verb == "remove" and leaves.get(change.address):
+            requests = [one for one in requests if one.address != change.address]
+    assert (change, "".join(sorted(members))) == (None, expected)
 
 
 @pytest.mark.parametrize(

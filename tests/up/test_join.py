@@ -30,6 +30,7 @@ from copies import (
     Writer,
     acknowledged,
     children_of,
+    is_running,
     kill_all,
     longest_gap,
     send,
@@ -105,6 +106,49 @@ def test_a_spare_replaces_a_killed_copy(writer: MakeWriter) -> None:
     wait_for(lambda: voters(others[0]) == expected, "a replacement", timeout=SECONDS, every=0.5)
     assert "promote" in "".join(one.log for one in others)
     assert not any(violations(everyone).values())
+
+
+def test_programs_with_one_directory_share_a_member(writer: MakeWriter) -> None:
+    """It outlives the program that started it, returns after a kill, and stops with the last."""
+    listed = addresses(1)
+    first, second, third = (writer(copies=listed, address=listed[0], members=1) for _ in range(3))
+    for one in second, third:
+        one.settings["data_dir"] = first.settings["data_dir"]
+    start_all([first])
+    member = first.pids[1]
+    start_all([second, third])
+    send(first.pids[:1], signal.SIGKILL)
+    second.stop()
+    third.writes()
+    assert is_running(member)
+    assert not third.pids[1:]
+    start_all([second])
+    send([member], signal.SIGKILL)
+    wait_for(lambda: not is_running(member), "the end of the member")
+    assert set(acknowledged([first, second, third])) <= second.keys() & third.keys()
+    (member,) = wait_for(
+        lambda: len(found := second.pids[1:] + third.pids[1:]) == 1 and found, "a single member"
+    )
+    send([second.pids[0], third.pids[0]], signal.SIGTERM)
+    wait_for(lambda: not is_running(member), "the end of the member")
+
+
+def test_from_one_member_to_three_and_back(writer: MakeWriter) -> None:
+    listed = addresses(3)
+    first = writer(copies=listed[:1], address=listed[0], members=1)
+    second, third = (writer(copies=listed, address=one) for one in listed[1:])
+    start_all([first])
+    start_all([second])
+    assert voters(first) == {listed[0]}
+    assert "members=3, but the cluster keeps 1 until" in second.output
+    start_all([third])
+    assert voters(first) == set(listed)
+    third.stop()
+    second.stop()
+    assert voters(first) == {listed[0]}
+    first.stop()
+    start_all([first])
+    assert not any(violations([first, second, third]).values())
 
 
 def test_idle_connections_do_not_keep_a_copy_out(writer: MakeWriter) -> None:
@@ -189,9 +233,13 @@ def test_a_program_never_creates_a_second_cluster(tmp_path: Path) -> None:
         facts = DiskFacts(config_of(str(folder / "kvorum.yaml")))
         facts._look()
         assert {one.use for one in facts.certificates if one.renews} == {"server", "peer"}
-        with pytest.raises(Unavailable, match="another copy is using"):
-            embed.join(address, timeout=5, **settings).__enter__()
-        shutil.copytree(folder, tmp_path / "hollow", ignore=shutil.ignore_patterns("data"))
+        with pytest.raises(Refused, match="each copy needs its own data_dir"):
+            embed.join(addresses(1), **settings).__enter__()
+        with pytest.raises(Refused, match="with a different secret"):
+            embed.join(address, **settings | {"secret": SECRET * 2}).__enter__()
+        shutil.copytree(
+            folder, tmp_path / "hollow", ignore=shutil.ignore_patterns("data", "*.sock")
+        )
         folder.rename(tmp_path / "gone")
         with pytest.raises(Refused, match="only member is missing"):
             wait_for(lambda: counter.get() != 1, "an error")

@@ -1,6 +1,6 @@
 """Lets the copies of a program form their own cluster.
 
-This module only starts and supervises a process, and connects a client. The process is
+This module only starts or finds a process, supervises it, and connects a client. The process is
 `kvorum.commands.copies`, which does everything else.
 """
 
@@ -11,6 +11,8 @@ import json
 import logging
 import math
 import os
+import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -19,12 +21,13 @@ from concurrent.futures import Future, wait
 from contextlib import asynccontextmanager, contextmanager, suppress
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final, TypeVar
+from weakref import WeakSet
 
 from kvorum.client.arguments import seconds, text
 from kvorum.client.errors import Refused, Unavailable
 from kvorum.client.settings import parse_endpoint
 from kvorum.common.process import has_interpreter
-from kvorum.embed.orders import START_AGAIN, STARTING, STOP_SECONDS, JoinOrders
+from kvorum.embed.orders import STARTING, STOP_SECONDS, JoinOrders, connect_to_member, read_lines
 
 if TYPE_CHECKING:
     from kvorum.client import AsyncClient, Client
@@ -46,6 +49,18 @@ _NOT_INHERITED: Final = ("ETCD_", "NOTIFY_SOCKET", "PYTHONOPTIMIZE", "PYTHONINSP
 
 log: Final = logging.getLogger("kvorum.join")
 
+_connections: Final[WeakSet[socket.socket]] = WeakSet()
+"""This program's connections to the processes of members."""
+
+
+def _close_connections() -> None:
+    """Close them in a forked child, which would otherwise keep members running after its parent."""
+    for connection in list(_connections):
+        connection.close()
+
+
+os.register_at_fork(after_in_child=_close_connections)
+
 
 @contextmanager
 def join(
@@ -65,12 +80,14 @@ def join(
     them. Each copy uses three consecutive ports, by default 2379 to 2381. Pass this copy's
     `address` if several of them belong to this machine. `secret` is the same random text of at
     least 20 characters for all copies, and gives full access to the cluster. `data_dir` is a
-    directory that only this copy uses.
+    directory that only this copy uses. Processes that pass the same one, such as the workers of a
+    web server, are one copy: they share its member, which runs until the last of them has left.
 
     `members` (1, 3 or 5) copies store the data and vote, and the others are only clients. The
     cluster is created once, when all copies in the list are running with empty directories. With
     ``create=False``, this copy only joins an existing cluster. A member that is away for
-    `replace_after` seconds is replaced, if a copy without a member is running.
+    `replace_after` seconds is replaced, if a copy without a member is running. If the running
+    copies differ in `members`, the largest number applies once enough copies are running for it.
 
     The member runs in a separate process, which is restarted if it fails and stops with the
     program. The ``with`` block begins once it is safe to stop another copy. Until then, the logger
@@ -171,7 +188,7 @@ def _orders(
     if not data_dir:
         raise ValueError("data_dir must not be empty")
     folder, own = os.path.abspath(data_dir), "" if address is None else text("address", address)
-    return JoinOrders(_entries(copies), raw.hex(), folder, own, members, after, create, os.getpid())
+    return JoinOrders(_entries(copies), raw.hex(), folder, own, members, after, create)
 
 
 def _entries(copies: str | Iterable[str]) -> list[str]:
@@ -197,7 +214,12 @@ class _Keeper:
         self._ended = Future[None]()
         self._leaving = threading.Event()
         self._lock = threading.Lock()
-        self._process: subprocess.Popen[bytes] | None = None
+        self._program = os.getpid()
+        self._connection: socket.socket | None = None
+        self._process: int | None = None
+        """The ID of the member's process, while it belongs to this program."""
+        self._may_restart = False
+        """Whether the connection ends for a normal reason."""
         self._session: Session | None = None
         self._access: list[Any] = []
         """The endpoints, the user, the password, and the path of the CA's certificate."""
@@ -208,7 +230,7 @@ class _Keeper:
         self._failures = 0
 
     def start(self) -> None:
-        threading.Thread(target=self._keep, name="kvorum-join", daemon=True).start()
+        threading.Thread(target=self._keep_until_end, name="kvorum-join", daemon=True).start()
 
     def connect(self, kind: type[C]) -> C:
         """Return a client that follows the changes of members. Raises Refused, Unavailable."""
@@ -224,66 +246,83 @@ class _Keeper:
         return client
 
     def leave(self) -> Future[None]:
-        """Ask the process to stop. The result is done once it has exited."""
-        if os.getpid() == self._orders.program:  # in a forked child, it belongs to the parent
+        """Leave the member. The result is done once it has stopped, or has confirmed that other
+        programs still use it."""
+        if os.getpid() == self._program:  # in a forked child, it belongs to the parent
             with self._lock:
                 self._leaving.set()
-                if self._process is not None:
-                    _send(self._process, "")
+                if self._connection is not None:
+                    _send(self._connection, "")
                     return self._ended
         nothing = Future[None]()
         nothing.set_result(None)
         return nothing
 
     def kill(self) -> None:
-        """End the process if it is still running. A member's files survive this."""
-        if os.getpid() == self._orders.program:
+        """End the process if it has not reacted to `leave`. A member's files survive this."""
+        if os.getpid() == self._program:
             self._leaving.set()
-            with self._lock:
+            with self._lock, suppress(OSError):
                 if self._process is not None:
-                    self._process.kill()
+                    os.kill(self._process, signal.SIGKILL)
             wait([self._ended], STOP_SECONDS)
 
     def _keep(self) -> None:
+        while self._run() and not self._leaving.is_set() and not self._is_lost:
+            if self._may_restart:
+                continue
+            if not self.ready.done() and (self._refusal or self._failures == len(_PAUSES)):
+                break
+            log.warning("the member's process has exited; restarting it")
+            self._leaving.wait(_PAUSES[min(self._failures, len(_PAUSES) - 1)])
+            self._failures += 1
+
+    def _keep_until_end(self) -> None:
         try:
-            while (code := self._run()) is not None and not self._leaving.is_set():
-                if self._is_lost:
-                    break
-                if code == START_AGAIN:
-                    log.info("this copy's member was removed from the cluster")
-                    continue
-                if not self.ready.done() and (self._refusal or self._failures == len(_PAUSES)):
-                    break
-                log.warning("the member's process exited with code %d; restarting it", code)
-                self._leaving.wait(_PAUSES[min(self._failures, len(_PAUSES) - 1)])
-                self._failures += 1
+            self._keep()
         finally:
             if not self.ready.done():
                 self._refusal = self._refusal or f"the member cannot start: {self._reason}"
                 self.ready.set_result(None)
             self._ended.set_result(None)
 
-    def _run(self) -> int | None:
-        """Run the process once, and return its exit code; None if the program is leaving."""
+    def _run(self) -> bool:
+        """Connect to the member's process or start it, and handle its reports until the connection
+        ends. Return False if the program is leaving, or is a fork in which gevent kept this
+        thread."""
         with self._lock:
-            if self._leaving.is_set():
-                return None
-            try:
-                process = self._process = _spawn()
-            except OSError as error:
-                self._handle("refused", f"cannot start the member's process: {error}")
-                return 1
-            _send(process, json.dumps(self._orders._asdict()))
-        assert process.stdin is not None
-        assert process.stdout is not None
-        for line in process.stdout:
-            self._handle(*json.loads(line))
-        code = process.wait()
-        with self._lock:
-            self._process = None
-            process.stdin.close()
-            process.stdout.close()
-        return code
+            if self._leaving.is_set() or os.getpid() != self._program:
+                return False
+            child, connection = None, connect_to_member(self._orders.data_dir)
+            # A process that has just begun to stop closes the connection without a report.
+            self._may_restart = connection is not None
+            if connection is None:
+                try:
+                    child, connection = _spawn()
+                except OSError as error:
+                    self._handle("refused", f"cannot start the member's process: {error}")
+                    return True
+                self._process = child.pid
+            self._connection = connection
+            _connections.add(connection)
+            _send(connection, json.dumps(self._orders._asdict()))
+        is_released = False
+        with connection:
+            for line in read_lines(connection):
+                kind, value = json.loads(line)
+                self._may_restart, is_released = kind == "restart", kind == "released"
+                self._handle(kind, value)
+            if os.getpid() != self._program:
+                return False
+            with self._lock:
+                self._connection = self._process = None
+        if child is not None and is_released:
+            threading.Thread(target=child.wait, name="kvorum-join", daemon=True).start()
+        elif child is not None:
+            child.wait()
+        elif self._may_restart:
+            self._leaving.wait(_PAUSES[0])
+        return True
 
     def _handle(self, kind: str, value: Any) -> None:
         if kind in ("access", "serves"):
@@ -298,6 +337,10 @@ class _Keeper:
             self._failures = 0
             if not self.ready.done():
                 self.ready.set_result(None)
+        elif kind == "process":
+            self._process = value
+        elif kind == "cluster" and self._orders.cluster not in ("", value):
+            self._give_up("this program's cluster was replaced by a new one: restart the program")
         elif kind == "cluster":
             self._orders = self._orders._replace(cluster=value)
         elif kind == "lost":
@@ -311,6 +354,10 @@ class _Keeper:
             self._reason = value
         elif kind == "waiting" and value:
             log.warning("waiting for the cluster: %s", value)
+        elif kind == "warning":
+            log.warning("%s", value)
+        elif kind == "restart":
+            log.info("%s", value)
         elif kind == "changed":
             log.info("changed the cluster's members: %s", value)
 
@@ -324,7 +371,8 @@ class _Keeper:
             log.error("%s", reason)
 
 
-def _spawn() -> subprocess.Popen[bytes]:
+def _spawn() -> tuple[subprocess.Popen[bytes], socket.socket]:
+    """Start the member's process, and return it with a connection to it. Raises OSError."""
     environment = {
         name: value for name, value in os.environ.items() if not name.startswith(_NOT_INHERITED)
     }
@@ -333,18 +381,24 @@ def _spawn() -> subprocess.Popen[bytes]:
     paths = sys.path if sys.flags.safe_path else sys.path[1:]
     root = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
     environment["PYTHONPATH"] = os.pathsep.join([*filter(None, paths), root])
-    return subprocess.Popen(
-        [sys.executable, "-P", "-m", "kvorum.commands.copies"],
-        bufsize=0,  # a forked child must not inherit a buffer or its lock
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        env=environment,
-        # Ctrl-C must reach only the program, which needs the member to release its locks.
-        start_new_session=True,
-    )
+    ours, theirs = socket.socketpair()
+    ours.settimeout(None)  # the program may have set a default
+    with theirs:
+        try:
+            child = subprocess.Popen(
+                [sys.executable, "-P", "-m", "kvorum.commands.copies"],
+                stdin=theirs.fileno(),
+                stdout=subprocess.DEVNULL,
+                env=environment,
+                # Ctrl-C must reach only the program, which needs the member to release its locks.
+                start_new_session=True,
+            )
+        except OSError:
+            ours.close()
+            raise
+    return child, ours
 
 
-def _send(process: subprocess.Popen[bytes], line: str) -> None:
-    assert process.stdin is not None
-    with suppress(BrokenPipeError):  # it has just exited
-        process.stdin.write(f"{line}\n".encode())
+def _send(connection: socket.socket, line: str) -> None:
+    with suppress(OSError):  # the process has just exited
+        connection.sendall(f"{line}\n".encode())

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import socket
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final, NamedTuple
 
-START_AGAIN: Final = 75
-"""The exit code of a process whose member was removed. Its successor waits for a new seat."""
+SOCKET: Final = "join.sock"
+"""The Unix socket in the data directory through which further programs share the member."""
 STARTING: Final = "the member's process is starting"
 STOP_SECONDS: Final = 8.0
 """How long a member may take to stop before its process is ended anyway."""
@@ -22,8 +27,6 @@ class JoinOrders(NamedTuple):
     members: int
     replace_after: float
     create: bool
-    program: int
-    """The program's process ID."""
     handover: float = 20.0
     """How long a member that leaves waits for its successor, in seconds. Together with
     `STOP_SECONDS`, this is less than the 30 seconds that Kubernetes allows by default."""
@@ -34,3 +37,45 @@ class JoinOrders(NamedTuple):
     def __repr__(self) -> str:
         """Omit the secret, because this text may end up in a log."""
         return f"<JoinOrders for {self.data_dir}>"
+
+
+@contextmanager
+def socket_path(data_dir: str) -> Iterator[str]:
+    """Provide a path for the directory's `SOCKET`. Such paths are limited to about 100 bytes, which
+    is avoided on Linux. Raises OSError."""
+    descriptor = os.open(data_dir, os.O_RDONLY)
+    try:
+        short = f"/proc/self/fd/{descriptor}"
+        is_usable = sys.platform == "linux" and os.path.exists(short)
+        yield os.path.join(short if is_usable else data_dir, SOCKET)
+    finally:
+        os.close(descriptor)
+
+
+def connect_to_member(data_dir: str) -> socket.socket | None:
+    """Connect to the process that runs the member of this directory; None if there is none, or if
+    it is stopping."""
+    connection = socket.socket(socket.AF_UNIX)
+    connection.settimeout(None)  # the program may have set a default
+    try:
+        with socket_path(data_dir) as path:
+            connection.connect(path)
+    except OSError:
+        connection.close()
+        return None
+    return connection
+
+
+def read_lines(connection: socket.socket) -> Iterator[bytes]:
+    """Yield lines until the connection ends. Unlike ``makefile``, this does not keep the socket
+    from being closed."""
+    rest = b""
+    while True:
+        try:
+            data = connection.recv(1 << 16)
+        except OSError:
+            return
+        if not data:
+            return
+        *lines, rest = (rest + data).split(b"\n")
+        yield from lines

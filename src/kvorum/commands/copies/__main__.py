@@ -10,28 +10,32 @@ from kvorum.commands.cli import process
 from kvorum.commands.cli.start import start
 from kvorum.commands.copies.addresses import peer_url_of
 from kvorum.commands.copies.agreement import CopyStage
-from kvorum.commands.copies.local import ClusterLost, LocalCopy
-from kvorum.commands.copies.program import HostProgram
-from kvorum.commands.copies.steward import Steward
+from kvorum.commands.copies.local import AlreadyRunning, ClusterLost, LocalCopy
+from kvorum.commands.copies.program import Programs
+from kvorum.commands.copies.steward import REMOVED, Steward
 from kvorum.commands.copies.waiting import find_cluster, wait_for_seat
 from kvorum.commands.up.decide import running_cluster
 from kvorum.commands.up.errors import Trouble
-from kvorum.embed.orders import START_AGAIN
 from kvorum.member.ipc.lastwords import LastWords
 
 
 def main() -> int:
-    """Return the exit code. The program starts this process again, unless it is leaving."""
+    """Return the exit code. The programs start this process again, unless they are leaving."""
     process.take_signals()
-    program = HostProgram()
+    programs = Programs()
     try:
-        return _live(LocalCopy(program))
+        return _live(LocalCopy(programs))
+    except AlreadyRunning:
+        programs.report("restart", "another process runs this copy's member")
+        return 0
     except ClusterLost as loss:
-        program.report("lost", str(loss))
+        programs.report("lost", str(loss))
     except Trouble as trouble:
-        program.report("refused", str(trouble))
+        programs.report("refused", str(trouble))
     except OSError as error:
-        program.report("refused", f"{error.filename or program.orders.data_dir}: {error.strerror}")
+        programs.report(
+            "refused", f"{error.filename or programs.orders.data_dir}: {error.strerror}"
+        )
     return 1
 
 
@@ -63,19 +67,20 @@ def _take_seat(copy: LocalCopy) -> str:
 
 def _run(copy: LocalCopy) -> int:
     steward = Steward(copy)
-    copy.program.is_needed = steward.is_needed
+    copy.programs.is_needed = steward.is_needed
     threading.Thread(target=steward.run, name="steward", daemon=True).start()
 
     def report(words: LastWords) -> None:
         # A new member fails to start if the list of members has just changed. It then asks again.
         kind = "refused" if copy.has_log() else "failed"
-        copy.program.report(kind, f"the member stopped: {words.error} (see {copy.home.log})")
+        copy.programs.report(kind, f"the member stopped: {words.error} (see {copy.home.log})")
 
     code = start(["--config-file", copy.home.config], report)
     if code:
         return code
     copy.enter(CopyStage.SPARE)  # without a signal, only a removal stops the member
-    return START_AGAIN
+    copy.programs.report("restart", REMOVED)
+    return 0
 
 
 if __name__ == "__main__":

@@ -37,7 +37,7 @@ def found_together(copy: LocalCopy, charter: Charter) -> None:
             "initial-cluster-token": charter.token,
         }
     )
-    copy.program.report("reason", "the first members are starting")
+    copy.programs.report("reason", "the first members are starting")
     user, password = copy.access.user, copy.access.password
     with tempfile.TemporaryDirectory() as folder:  # the path of a socket must be short
         private = f"unix://{folder}/kvorum"

@@ -55,8 +55,8 @@ class Greeter:
         self._issue()
         self._calling = Credentials(self._rules)
         self._answering = Credentials(self._rules, accepting=True)
-        self._spares: dict[str, float] = {}
-        """When each spare of this cluster last called."""
+        self._spares: dict[str, tuple[float, Greeting]] = {}
+        """When each spare of this cluster last called, and its greeting."""
         self._pool = ThreadPoolExecutor(MOST_COPIES, "greet")
         serving = self._serve(_listen(own().address))
         threading.Thread(target=asyncio.run, args=(serving,), name="greet", daemon=True).start()
@@ -66,12 +66,12 @@ class Greeter:
         others = sorted(set(addresses) - {self._own().address})
         return dict(zip(others, self._pool.map(self._greet, others), strict=True))
 
-    def spares(self) -> list[str]:
-        """Return the addresses of the spares that have called recently."""
+    def spares(self) -> dict[str, Greeting]:
+        """Return the greetings of the spares that have called recently, by address."""
         with self._lock:
             since = time.monotonic() - _RECENT
-            self._spares = {address: at for address, at in self._spares.items() if at > since}
-            return list(self._spares)
+            self._spares = {key: call for key, call in self._spares.items() if call[0] > since}
+            return {address: greeting for address, (_, greeting) in self._spares.items()}
 
     def _greet(self, address: str) -> Greeting | str:
         url = url_of(address)
@@ -112,7 +112,7 @@ class Greeter:
         with self._lock:
             has_room = caller.address in self._spares or len(self._spares) < MOST_COPIES
             if is_ours and caller.state.stage is CopyStage.SPARE and has_room:
-                self._spares[caller.address] = time.monotonic()
+                self._spares[caller.address] = time.monotonic(), caller
 
     def _encode(self) -> bytes:
         own = self._own()

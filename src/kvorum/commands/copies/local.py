@@ -19,13 +19,14 @@ from kvorum.client.errors import Error
 from kvorum.commands.copies import addresses, secret
 from kvorum.commands.copies.agreement import CopyStage, CopyState, Greeting, Greetings
 from kvorum.commands.copies.greeting import Greeter, state_from_json, state_to_json
-from kvorum.commands.copies.program import HostProgram
+from kvorum.commands.copies.program import Programs
+from kvorum.commands.copies.seats import Request
 from kvorum.commands.up import decide
 from kvorum.commands.up.certificates import certify, config_of
 from kvorum.commands.up.errors import Trouble
 from kvorum.commands.up.founding import MACHINES_USER
 from kvorum.commands.up.home import ClusterAccess, Home, read, write
-from kvorum.embed.orders import STARTING, STOP_SECONDS
+from kvorum.embed.orders import SOCKET, STARTING, STOP_SECONDS, JoinOrders, connect_to_member
 from kvorum.member.wal.names import exists
 
 HURRY: Final = 0.2
@@ -35,12 +36,16 @@ ROUND: Final = 1.0
 _CALL_SECONDS: Final = 2.0
 _STATE: Final = "copy.json"
 _HEAD: Final = "# kvorum.embed.join writes this file at every start. Do not edit it.\n"
-_REPLACEABLE: Final = (_STATE, "kvorum.log", "kvorum.yaml", "kvorumctl.env", "tls")
+_REPLACEABLE: Final = (_STATE, SOCKET, "kvorum.log", "kvorum.yaml", "kvorumctl.env", "tls")
 """Files without data, which a process may write again just after its directory was deleted."""
 
 
 class ClusterLost(Trouble):
     """Raised when this copy can never reach its cluster again."""
+
+
+class AlreadyRunning(Exception):
+    """Raised when another process runs the member of this directory, and accepts programs."""
 
 
 class DirectClient(Client[bytes]):
@@ -57,13 +62,15 @@ class DirectClient(Client[bytes]):
 class LocalCopy:
     """Locks the directory, and starts to answer greetings. Raises Trouble, OSError."""
 
-    def __init__(self, program: HostProgram) -> None:
-        self.program = program
-        self.orders = orders = program.orders
+    def __init__(self, programs: Programs) -> None:
+        self.programs = programs
+        orders = programs.orders
         self.home = home = Home(orders.data_dir)
-        self._list = addresses.AddressList(orders.copies, orders.members)
-        self._locked = _lock(home.folder, program)
+        _address_list(orders)
+        self._locked = _lock(home.folder, programs)
         self.state = self._first_state()
+        self.address = addresses.parse(orders.address) if orders.address else ""
+        programs.listen(self._check_orders)
         password = secret.install(home, orders.secret, is_bound=bool(self.state.cluster))
         self.address = self._find_address()
         self.access = ClusterAccess(
@@ -72,12 +79,32 @@ class LocalCopy:
         others = (home.access() or self.access).members
         write(home.access_file, self.access._replace(members=others).text())
         self.view: tuple[str, ...] = ()
-        self.serves = False
+        self.serves = self.is_ready = False
         self._client: DirectClient | None = None
         self.known: list[str] = []
         """The addresses of the members, when this copy last saw them."""
         self.greeter = Greeter(home, self.greeting)
         threading.Thread(target=self._watch_folder, name="folder", daemon=True).start()
+
+    @property
+    def orders(self) -> JoinOrders:
+        return self.programs.orders
+
+    @property
+    def _list(self) -> addresses.AddressList:
+        return _address_list(self.orders)
+
+    def _check_orders(self, orders: JoinOrders) -> None:
+        """Raise Trouble unless another program with these arguments can share this member."""
+        listed, folder = _address_list(orders), self.home.folder
+        address = addresses.parse(orders.address) if orders.address else listed.own()
+        if not secrets.compare_digest(orders.secret, self.orders.secret):
+            raise Trouble(f"another process is using {folder} with a different secret")
+        if address and self.address and address != self.address:
+            raise Trouble(
+                f"another copy is using {folder} for {self.address}: each copy needs its own"
+                " data_dir"
+            )
 
     def _first_state(self) -> CopyState:
         home, orders = self.home, self.orders
@@ -122,7 +149,9 @@ class LocalCopy:
             return isinstance(error, FileNotFoundError)
 
     def report_deletion(self) -> None:
-        self.program.report("failed", f"{self.home.folder} was deleted while this copy was running")
+        self.programs.report(
+            "failed", f"{self.home.folder} was deleted while this copy was running"
+        )
 
     def _watch_folder(self) -> NoReturn:
         """Exit if the directory is deleted, at any stage. The next process starts over."""
@@ -136,7 +165,7 @@ class LocalCopy:
         if self.orders.address:
             return addresses.parse(self.orders.address)
         while not (address := self._list.own()):
-            self.program.waits(f"cannot resolve or reach {', '.join(self.orders.copies)}")
+            self.programs.waits(f"cannot resolve or reach {', '.join(self.orders.copies)}")
             time.sleep(ROUND)
         return address
 
@@ -148,7 +177,7 @@ class LocalCopy:
             self.orders.members,
             may_found=self.orders.create and not self.orders.cluster,
             serves=self.serves,
-            leaves=self.program.leaves,
+            leaves=self.programs.leaves,
         )
 
     def become(self, state: CopyState) -> None:
@@ -184,6 +213,26 @@ class LocalCopy:
             if isinstance(one, Greeting) and one.serves and one.state.cluster == self.state.cluster
         ]
 
+    def requests(self, members: list[Member], others: Greetings) -> list[Request]:
+        """Return the settings of this copy, and of the other members and spares that responded."""
+        known = {addresses.address_of(member.peer_urls[0]) for member in members}
+        return [
+            Request(one.address, one.members, one.view, one.leaves)
+            for one in {**others, self.address: self.greeting()}.values()
+            if isinstance(one, Greeting) and one.state.cluster == self.state.cluster
+            if one.address in known or one.state.stage is CopyStage.SPARE
+        ]
+
+    def report_ready(self, size: int) -> None:
+        """Let the programs continue, in a cluster of this size."""
+        wanted = self.orders.members
+        self.programs.waits("")
+        if size < wanted and not self.is_ready:
+            text = f"members={wanted}, but the cluster keeps {size} until enough copies are running"
+            self.programs.report("warning", text)
+        self.is_ready = True
+        self.programs.report("ready", True)
+
     def client(self, to: list[str]) -> DirectClient:
         """Return a client for these addresses, which is valid until the next call. It is reused if
         possible, because each login is a write to the cluster."""
@@ -211,7 +260,7 @@ class LocalCopy:
         voters.sort(key=lambda url: url != own)
         access = self.access
         self.home.update_access(endpoints=own if own in voters else ",".join(voters))
-        self.program.report("access", [voters, access.user, access.password, access.cacert])
+        self.programs.report("access", [voters, access.user, access.password, access.cacert])
 
     def configure(self, cluster: dict[str, Any]) -> dict[str, Any]:
         """Write the member's settings and certificate, and return the settings."""
@@ -223,22 +272,29 @@ class LocalCopy:
         return settings
 
 
-def _lock(folder: str, program: HostProgram) -> int:
+def _address_list(orders: JoinOrders) -> addresses.AddressList:
+    return addresses.AddressList(orders.copies, orders.members)
+
+
+def _lock(folder: str, programs: Programs) -> int:
     """Lock a directory until this process exits, and return its descriptor. The previous process
-    may still be stopping."""
+    may still be stopping. Raises AlreadyRunning if the program can share another one."""
     taken = f"another copy is using {folder}: each copy needs its own data_dir"
     os.makedirs(folder, mode=0o700, exist_ok=True)
     descriptor = os.open(folder, os.O_RDONLY)
-    deadline = time.monotonic() + STOP_SECONDS + ROUND
+    deadline = time.monotonic() + programs.orders.handover + STOP_SECONDS + ROUND
     while True:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
+            if (running := connect_to_member(folder)) is not None:
+                running.close()
+                raise AlreadyRunning from None
             if time.monotonic() > deadline:
                 raise Trouble(taken) from None
-            program.waits(taken)
+            programs.waits(taken)
         else:
-            program.report("reason", STARTING)
+            programs.report("reason", STARTING)
             return descriptor
         time.sleep(HURRY / 4)
 

@@ -30,6 +30,16 @@ class Seat(NamedTuple):
     leaves: bool = False
 
 
+class Request(NamedTuple):
+    """What a running copy, with or without a member, has passed to `kvorum.embed.join`."""
+
+    address: str
+    members: int
+    listed: Sequence[str] = ()
+    """The addresses in its list; empty if they are unknown."""
+    leaves: bool = False
+
+
 class SeatChange(NamedTuple):
     verb: Literal["add", "promote", "remove", "transfer leadership to"]
     address: str
@@ -37,11 +47,26 @@ class SeatChange(NamedTuple):
     reason: str
 
 
+def target_size(seats: Sequence[Seat], requests: Sequence[Request]) -> int:
+    """Return how many members the cluster should have now. During a deployment, copies ask for
+    different numbers. The largest counts as soon as enough copies are running for it, because an
+    even number of members survives no more failures than one fewer."""
+    staying = [one for one in requests if not one.leaves]
+    wanted = max(one.members for one in staying or requests)
+    size = len(seats)
+    if size >= wanted:
+        return wanted
+    if size % 2 == 0:  # return to the size before a failure, or finish a handover
+        size += 1 if all(one.members > size for one in requests) else -1
+    available = {one.address for one in staying} | {one.address for one in seats if not one.leaves}
+    return max(size, min(wanted, (len(available) - 1) | 1))
+
+
 def next_change(
-    seats: Sequence[Seat], spares: Sequence[str], *, leader: int, members: int, patience: float
+    seats: Sequence[Seat], requests: Sequence[Request], *, leader: int, patience: float
 ) -> SeatChange | None:
-    """Return what the leader should do now. ``spares`` are the addresses of running copies without
-    a member, and ``patience`` is ``replace_after`` in seconds."""
+    """Return what the leader should do now. ``requests`` come from all running copies, including
+    the leader's, and ``patience`` is ``replace_after`` in seconds."""
     for seat in seats:
         if seat.is_lost:
             return SeatChange("remove", seat.address, seat.id, "its data is lost")
@@ -50,23 +75,44 @@ def next_change(
             return SeatChange("remove", seat.address, seat.id, "it stopped while it was joining")
         if seat.learner:
             return SeatChange("promote", seat.address, seat.id, "it has copied all data")
-    spares = sorted(set(spares) - {seat.address for seat in seats})
-    leaving = [seat for seat in seats if seat.leaves]
-    staying = [seat for seat in seats if not seat.leaves]
-    is_overfull = len(seats) > members
-    if not spares and not is_overfull:
+    members = target_size(seats, requests)
+    spares = sorted(
+        {one.address for one in requests if not one.leaves} - {s.address for s in seats}
+    )
+    # Copies that ask for a smaller cluster no longer list the ones that are meant to go.
+    lists = [one.listed for one in requests if one.listed and one.members < len(seats)]
+    unlisted = [seat for seat in seats if any(seat.address not in listed for listed in lists)]
+    is_leaving = any(seat.leaves for seat in seats)
+    if len(seats) > members or any(seat.away or seat.leaves for seat in unlisted):
+        return _shrink(seats, seats if len(seats) > members else unlisted, unlisted, leader)
+    if not spares:
         return None  # without a successor, a member that may return is better than none
     # A voter that is down goes first, because the majority is counted from all voters.
     longest = max(seats, key=lambda seat: seat.away)
-    is_overdue = longest.away >= (min(patience, HURRIED_PATIENCE) if leaving else patience)
+    is_overdue = longest.away >= (min(patience, HURRIED_PATIENCE) if is_leaving else patience)
     # Fill the seat of the previous one first. Otherwise, one spare could cost several members.
     if is_overdue and len(seats) >= members:
         return SeatChange("remove", longest.address, longest.id, AWAY)
-    if is_overfull and leaving:
-        heir = next((seat for seat in staying if not seat.away), None)
-        if leaving[0].id == leader and heir is not None:
-            return SeatChange("transfer leadership to", heir.address, heir.id, "this copy exits")
-        return SeatChange("remove", leaving[0].address, leaving[0].id, "its program exits")
-    if spares and len(staying) < members:
+    if sum(not seat.leaves for seat in seats) < members:
         return SeatChange("add", spares[0], 0, "the cluster needs another member")
     return None
+
+
+def _shrink(
+    seats: Sequence[Seat], candidates: Sequence[Seat], unlisted: Sequence[Seat], leader: int
+) -> SeatChange | None:
+    """Return the next step to remove one of the candidates; None while it is too early to tell
+    whether one of them is down."""
+    seat = max(
+        candidates,
+        key=lambda one: (one.away, one.leaves, one in unlisted, one.id != leader, one.address),
+    )
+    if seat.away:
+        is_down = seat.away >= HURRIED_PATIENCE
+        return SeatChange("remove", seat.address, seat.id, AWAY) if is_down else None
+    reason = "its program exits" if seat.leaves else "members= is lower than before"
+    heirs = [one for one in seats if one is not seat and not one.away and not one.leaves]
+    if seat.id == leader and heirs:
+        heir = min(heirs, key=lambda one: one in unlisted)
+        return SeatChange("transfer leadership to", heir.address, heir.id, "this member must go")
+    return SeatChange("remove", seat.address, seat.id, reason)

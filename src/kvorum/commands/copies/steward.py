@@ -3,6 +3,7 @@ if the member was replaced, and replaces other members while its own is the lead
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from contextlib import suppress
@@ -12,17 +13,25 @@ from typing import Final, NoReturn
 from kvorum.client.data import Member
 from kvorum.client.errors import Error
 from kvorum.commands.copies.addresses import address_of, peer_url_of
-from kvorum.commands.copies.agreement import CopyStage, Greeting
+from kvorum.commands.copies.agreement import CopyStage, Greeting, Greetings
 from kvorum.commands.copies.local import HURRY, ROUND, DirectClient, LocalCopy
-from kvorum.commands.copies.seats import AWAY, Seat, SeatChange, next_change
-from kvorum.commands.copies.waiting import no_majority
+from kvorum.commands.copies.seats import (
+    AWAY,
+    HURRIED_PATIENCE,
+    Seat,
+    SeatChange,
+    next_change,
+    target_size,
+)
+from kvorum.commands.copies.waiting import no_majority, resizing
 from kvorum.commands.up.replacing import is_passing
 from kvorum.common.log import get_logger
-from kvorum.embed.orders import START_AGAIN
 
 _GAP: Final = 5.0
 """After this many seconds without a round as leader, earlier observations no longer count: this
 process was paused, or another member was the leader."""
+
+REMOVED: Final = "this copy's member was removed from the cluster"
 
 lg = get_logger()
 
@@ -30,16 +39,15 @@ lg = get_logger()
 class Steward:
     def __init__(self, copy: LocalCopy) -> None:
         self._copy = copy
-        self._members: list[Member] = []
+        self._is_needed = True
         self._away_since: dict[int, float] = {}
         self._led = 0.0
         """When the last round as leader ended."""
 
     def is_needed(self) -> bool:
-        """Whether another copy can take over this member's seat, or is doing so."""
-        copy, members = self._copy, self._members
-        is_changing = len(members) > copy.orders.members or any(one.learner for one in members)
-        return copy.serves and (is_changing or bool(copy.greeter.spares()))
+        """Whether the member must stay although its programs have left, because the cluster is
+        about to change. This is assumed until it has been checked."""
+        return self._copy.serves and self._is_needed
 
     def run(self) -> NoReturn:
         while True:
@@ -50,12 +58,15 @@ class Steward:
                 if not (isinstance(error, Error) and is_passing(error)):
                     lg.warn("cannot look after the cluster's members", error=error)
                     is_busy = False
-            time.sleep(HURRY if is_busy else ROUND)
+            if self._copy.programs.leaves:
+                time.sleep(HURRY)
+            else:
+                self._copy.programs.wait_until_left(HURRY if is_busy else ROUND)
 
     def _round(self) -> bool:
         """Return whether a change is in progress."""
         copy = self._copy
-        self._members = members = copy.members_from([copy.address])
+        members = copy.members_from([copy.address])
         own = self._own(members)
         copy.serves = own is not None and not own.learner
         if own is None or own.learner:
@@ -64,27 +75,47 @@ class Steward:
         client = copy.client([copy.address])
         self._keep_address(client, own)
         copy.announce(members)
-        copy.program.waits("")
-        copy.program.report("ready", True)
-        copy.program.confirm()
+        if copy.programs.leaves:
+            self._is_needed = bool(self._pending_change(members, own))
+        elif not copy.is_ready and (reason := self._pending_change(members, own)):
+            copy.programs.waits(reason)
+        else:
+            copy.report_ready(len(members))
+        copy.programs.confirm()
         if client.cluster.status()[0].leader != own.id:
-            return False
+            return not copy.is_ready
+        others = copy.greeter.greet(copy.known)
         decide = partial(
             next_change,
-            self._seats(members, own),
+            self._seats(members, own, others),
             leader=own.id,
-            members=copy.orders.members,
             patience=copy.orders.replace_after,
         )
-        # Call the spares back only if something depends on them.
-        change = decide(copy.greeter.spares()) and decide(self._reachable_spares())
+        spares = copy.greeter.spares()
+        change = decide(copy.requests(members, {**spares, **others}))
+        if change is not None:
+            # Only spares that this copy can call, too, can receive the data.
+            change = decide(copy.requests(members, {**copy.greeter.greet(spares), **others}))
         if change is None:
-            return False
+            return not copy.is_ready
         if change.reason == AWAY and self._works(change):
             self._away_since.pop(change.id, None)
         else:
             self._carry_out(client, change)
         return True
+
+    def _pending_change(self, members: list[Member], own: Member) -> str:
+        """Describe what the leader is about to change; empty if it has no reason to. Until then, it
+        is not safe to stop a copy. Waiting for `replace_after` does not count."""
+        copy = self._copy
+        others = {**copy.greeter.spares(), **copy.look_around()}
+        others[copy.address] = copy.greeting()
+        seats = [_seat(member, others, copy.state.cluster) for member in members]
+        seats = [one._replace(away=HURRIED_PATIENCE) if one.away else one for one in seats]
+        requests = copy.requests(members, others)
+        if next_change(seats, requests, leader=own.id, patience=math.inf) is None:
+            return ""
+        return resizing(sum(not one.learner for one in seats), target_size(seats, requests))
 
     def _works(self, change: SeatChange) -> bool:
         """Whether a member is in contact with the majority, although its copy does not greet.
@@ -109,13 +140,14 @@ class Steward:
         serving = copy.serving(copy.look_around())
         members = copy.members_from(serving)
         own = self._own(members)
-        copy.program.waits("this copy's member is catching up" if members else no_majority(copy))
+        copy.programs.waits("this copy's member is catching up" if members else no_majority(copy))
         if own is not None:
             self._keep_address(copy.client(serving), own)
         elif members:
             lg.warn("this member was removed from its cluster while it was away")
             copy.enter(CopyStage.SPARE)
-            os._exit(START_AGAIN)
+            copy.programs.report("restart", REMOVED)
+            os._exit(0)
 
     def _keep_address(self, client: DirectClient, own: Member) -> None:
         """Tell the cluster if this copy has a new address."""
@@ -123,28 +155,21 @@ class Steward:
         if url not in own.peer_urls:
             client.cluster.update_member(own.id, url)
 
-    def _seats(self, members: list[Member], own: Member) -> list[Seat]:
-        """Greet the members' copies. This must come after the list of members was read: a copy
-        that has no member after it was listed with one has really lost it."""
+    def _seats(self, members: list[Member], own: Member, others: Greetings) -> list[Seat]:
+        """The greetings must be newer than the list of members: a copy that has no member after it
+        was listed with one has really lost it."""
         copy = self._copy
         earlier = self._away_since if time.monotonic() - self._led < _GAP else {}
-        others = {**copy.greeter.greet(copy.known), copy.address: copy.greeting()}
+        others = {**others, copy.address: copy.greeting()}
         now = time.monotonic()
         self._away_since, self._led, seats = {}, now, []
         for member in members:
-            address = address_of(member.peer_urls[0])
-            seat = _seat(member, address, others.get(address), copy.state.cluster)
+            seat = _seat(member, others, copy.state.cluster)
             if seat.away and member is not own:
                 since = self._away_since[member.id] = earlier.get(member.id, now - HURRY)
                 seat = seat._replace(away=now - since)
             seats.append(seat)
         return seats
-
-    def _reachable_spares(self) -> list[str]:
-        """Return the spares that this copy can call, too. Only they can receive the data."""
-        greeter = self._copy.greeter
-        found = greeter.greet(greeter.spares()).values()
-        return [one.address for one in found if isinstance(one, Greeting) and not one.leaves]
 
     def _carry_out(self, client: DirectClient, change: SeatChange) -> None:
         cluster = client.cluster
@@ -158,12 +183,13 @@ class Steward:
             cluster.move_leader(change.id)
         text = f"{change.verb} {change.address}: {change.reason}"
         lg.info("changed the cluster's members", change=text)
-        self._copy.program.report("changed", text)
+        self._copy.programs.report("changed", text)
 
 
-def _seat(member: Member, address: str, other: Greeting | str | None, cluster: str) -> Seat:
+def _seat(member: Member, others: Greetings, cluster: str) -> Seat:
     """Return what one greeting says about a member. ``away`` is 1 if it is not working."""
-    seat = Seat(member.id, address, member.learner, away=1.0)
+    address = address_of(member.peer_urls[0])
+    seat, other = Seat(member.id, address, member.learner, away=1.0), others.get(address)
     if not isinstance(other, Greeting) or other.state.cluster != cluster:
         return seat
     is_invited = member.learner and not member.name

@@ -9,6 +9,7 @@ from kvorum.client.data import Member
 from kvorum.commands.copies.addresses import address_of, peer_url_of
 from kvorum.commands.copies.agreement import CopyStage, Greeting, Greetings, advance
 from kvorum.commands.copies.local import HURRY, ROUND, ClusterLost, LocalCopy
+from kvorum.commands.copies.seats import Seat, target_size
 from kvorum.commands.up.decide import listed
 
 
@@ -17,6 +18,13 @@ def no_majority(copy: LocalCopy) -> str:
     if copy.orders.members == 1:
         return "the cluster's only member must be running, with its data"
     return "more than half of the cluster's members must be running"
+
+
+def resizing(size: int, target: int) -> str:
+    """Return what a copy is waiting for while the members are changing."""
+    if size == target:
+        return "the cluster is replacing a member"
+    return f"the cluster is changing from {size} to {target} members"
 
 
 def find_cluster(copy: LocalCopy) -> None:
@@ -29,18 +37,18 @@ def find_cluster(copy: LocalCopy) -> None:
             copy.check_size()
         copy.become(state)
         if reason:
-            copy.program.waits(no_majority(copy) if former else reason)
+            copy.programs.waits(no_majority(copy) if former else reason)
             time.sleep(HURRY)
     if former not in ("", copy.state.cluster):
         raise ClusterLost("this program's cluster was replaced by a new one: restart the program")
-    copy.program.report("cluster", copy.state.cluster)
+    copy.programs.report("cluster", copy.state.cluster)
 
 
 def wait_for_seat(copy: LocalCopy) -> str:
     """Let the program use the other copies' members. Once the leader has added a learner for this
     copy, return ``--initial-cluster`` for it."""
     copy.set_data_aside()
-    own_url, is_ready = peer_url_of(copy.address), False
+    own_url = peer_url_of(copy.address)
     while True:
         others = copy.look_around()
         members = copy.members_from(copy.serving(others))
@@ -51,12 +59,12 @@ def wait_for_seat(copy: LocalCopy) -> str:
                 return listed(members, member.id, copy.state.name)
         if members:
             copy.announce(members)
-        if not is_ready:
-            reason = _weakness(copy, members, others)
-            copy.program.waits(reason)
-            is_ready = not reason
-            copy.program.report("ready", is_ready)
-        time.sleep(ROUND if is_ready else 2 * HURRY)
+        if not copy.is_ready:
+            if reason := _weakness(copy, members, others):
+                copy.programs.waits(reason)
+            else:
+                copy.report_ready(len(members))
+        time.sleep(ROUND if copy.is_ready else 2 * HURRY)
 
 
 def _weakness(copy: LocalCopy, members: list[Member], others: Greetings) -> str:
@@ -75,4 +83,5 @@ def _weakness(copy: LocalCopy, members: list[Member], others: Greetings) -> str:
                 f"the member at {address} is away. It is replaced unless it returns within"
                 f" {copy.orders.replace_after:g} seconds (replace_after)"
             )
-    return "the cluster is adding a member" if len(voters) < copy.orders.members else ""
+    size = target_size([Seat(0, address) for address in voters], copy.requests(members, others))
+    return "" if size == len(voters) == len(members) else resizing(len(voters), size)
