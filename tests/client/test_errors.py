@@ -8,6 +8,7 @@ import os
 import signal
 import socket
 import socketserver
+import subprocess
 import threading
 import time
 from collections.abc import Iterator
@@ -65,8 +66,8 @@ def test_ctrl_c_ends_a_call_to_a_server_that_hangs(kvorum_factory: Factory) -> N
     def press() -> None:
         if PORTABLE:  # as on Windows, this does not end a system call
             _thread.interrupt_main()
-        elif GEVENT:
-            os.kill(os.getpid(), signal.SIGINT)
+        elif GEVENT:  # from outside, or it would only interrupt this greenlet
+            subprocess.run(["sh", "-c", f"sleep 0.1; kill -INT {os.getpid()}"], check=True)
         else:
             signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 

@@ -27,11 +27,22 @@ def test_nothing_after_the_with_is_missed(db: Client) -> None:
 def test_a_bare_for_begins_with_its_first_step(db: Client) -> None:
     changes = db.watch("a")
     db.put("a", "before")
-    threading.Timer(0.1, lambda: db.put("a", "after")).start()
-    for change in changes:
-        assert change.entry is not None
-        assert change.entry.text == "after"
-        changes.close()
+    seen = threading.Event()
+
+    def write() -> None:
+        while not seen.wait(0.1):  # nothing tells when the watch has started
+            db.put("a", "after")
+
+    writer = threading.Thread(target=write)
+    writer.start()
+    try:
+        for change in changes:
+            assert change.entry is not None
+            assert change.entry.text == "after"
+            changes.close()
+    finally:
+        seen.set()
+        writer.join()
 
 
 def test_a_watch_goes_on_from_a_stored_revision(db: Client) -> None:

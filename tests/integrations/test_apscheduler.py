@@ -56,8 +56,10 @@ async def note_later() -> None:
     CALLS.append(threading.current_thread())
 
 
-async def cancel_the_first_time() -> None:
+async def cancel_the_first_time(is_own_error: bool) -> None:
     CALLS.append(None)
+    if is_own_error:
+        raise asyncio.CancelledError
     if len(CALLS) == 1:
         asyncio.current_task().cancel()
         await asyncio.sleep(60)
@@ -411,8 +413,12 @@ def test_a_run_that_the_executor_loses_is_repeated(fleet: Fleet) -> None:
     assert CALLS == [None]
 
 
-@pytest.mark.parametrize(("repeated", "calls"), [([], 2), (["*"], 4)])
-def test_a_cancelled_run_has_not_finished(fleet: Fleet, repeated: list[str], calls: int) -> None:
+@pytest.mark.parametrize(
+    ("repeated", "is_own_error", "calls"), [([], False, 2), (["*"], False, 4), (["*"], True, 2)]
+)
+def test_a_cancelled_run_has_not_finished(
+    fleet: Fleet, repeated: list[str], is_own_error: bool, calls: int
+) -> None:
     """Two runs are claimed together, and the second one succeeds."""
 
     async def main() -> None:
@@ -420,7 +426,12 @@ def test_a_cancelled_run_has_not_finished(fleet: Fleet, repeated: list[str], cal
         scheduler.start()
         late = {"hours": 1, "next_run_time": now() - 1.5 * HOUR, "end_date": now()}
         scheduler.add_job(
-            cancel_the_first_time, "interval", misfire_grace_time=None, coalesce=False, **late
+            cancel_the_first_time,
+            "interval",
+            [is_own_error],
+            misfire_grace_time=None,
+            coalesce=False,
+            **late,
         )
         await asyncio.to_thread(fleet.wait_until_empty)
         scheduler.shutdown()

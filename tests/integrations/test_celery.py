@@ -354,6 +354,22 @@ def test_a_custom_schedule_decides(site: Site) -> None:
     site.wait("added")
 
 
+def test_a_custom_schedule_is_asked_only_once_for_a_run(site: Site) -> None:
+    """The leader that hears its only yes cannot reach the broker."""
+    answers = iter([False, False, True])  # the first call only validates it
+
+    class Brief(BaseSchedule):
+        def is_due(self, _: datetime) -> Any:
+            return schedstate(next(answers, False), 0.05)
+
+    entry = {"task": "a", "schedule": Brief(), "options": {"at_least_once": True}}
+    first = site.beat(site.app(f"amqp://127.0.0.1:{free_port()}", a=entry))
+    wait_for(lambda: "pending" in site.db.get("runs/a", default="").text, "the record")
+    first.close()
+    site.beat(site.app(a=entry))
+    wait_for(lambda: len(site.sent("a")) == 1, "the run")
+
+
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 def test_a_client_instead_of_a_url(site: Site, kind: Any) -> None:
     app, given = site.app(a=often("a")), kind(site.url).typed(dict[str, int])
@@ -438,7 +454,9 @@ class InContext(Task):
         return self.run(*args)
 
 
-@pytest.mark.parametrize("bases", [(Once,), (Once, InContext), (InContext, Once)])
+@pytest.mark.parametrize(
+    "bases", [(Once,), (Once, InContext), (InContext, Once), (type("Own", (Once,), {}), InContext)]
+)
 def test_once(site: Site, bases: tuple[type, ...]) -> None:
     runs: list[object] = []
     started, finish = Event(), Event()

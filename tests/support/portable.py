@@ -67,7 +67,7 @@ def python(program: str, *, portable: bool = PORTABLE) -> list[str]:
     """Return the command that runs a client program, given as source code."""
     if portable:
         program = f"import runpy; runpy.run_path({str(Path(__file__))!r})['hide']()\n{program}"
-    if "gevent.monkey" in sys.modules:  # the tests run under gevent
+    elif "gevent.monkey" in sys.modules:  # the tests run under gevent
         program = f"from gevent import monkey; monkey.patch_all()\n{program}"
     return [sys.executable, "-c", program]
 

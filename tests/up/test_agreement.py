@@ -161,6 +161,9 @@ def test_the_next_change(seats: list[Seat], spares: str, expected: str | None) -
         ("abc", "a1 b3- c3-", "a"),
         ("abc", "a3 b3-", "abc"),
         ("abcd", "a5 b5 c5 d5", "abcd"),
+        ("abc", "b1 a3- c1", "abc"),
+        ("abc", "b1 a1 c1", "a"),
+        ("abc", "a3 b3 d5 e5", "abc"),
     ],
 )
 def test_resizing(voters: str, running: str, expected: str) -> None:

@@ -17,7 +17,7 @@ import string
 import subprocess
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -98,7 +98,7 @@ def test_a_spare_replaces_a_killed_copy(writer: MakeWriter) -> None:
     assert len(voters(victim)) == 3
     shown = [
         Path(f"/proc/{victim.pids[1]}/{name}").read_bytes() for name in ("cmdline", "environ")
-    ] + [path.read_bytes() for path in Path(victim.home.folder).glob("*.*")]
+    ] + [path.read_bytes() for path in Path(victim.home.folder).glob("*.*") if path.is_file()]
     assert not any(form.encode() in b"".join(shown) for form in (SECRET, SECRET.encode().hex()))
 
     victim.stop(signal.SIGKILL)
@@ -131,6 +131,35 @@ def test_programs_with_one_directory_share_a_member(writer: MakeWriter) -> None:
     )
     send([second.pids[0], third.pids[0]], signal.SIGTERM)
     wait_for(lambda: not is_running(member), "the end of the member")
+
+
+def test_a_cancelled_exit_leaves_a_shared_member_running(tmp_path: Path) -> None:
+    listed = addresses(1)
+    settings: dict[str, Any] = {"data_dir": tmp_path, "members": 1, "secret": SECRET}
+
+    async def leave_in_a_hurry() -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as limit, embed.join_async(listed, **settings):
+                send(member, signal.SIGSTOP)  # so that it cannot respond in time
+                limit.reschedule(0)
+
+    before = set(children_of(os.getpid()))
+    with embed.join(listed, **settings) as db:
+        member = set(children_of(os.getpid())) - before
+        asyncio.run(leave_in_a_hurry())
+        send(member, signal.SIGCONT)
+        db.with_options(timeout=SECONDS).put("key", "")
+        assert all(map(is_running, member))
+
+
+def test_a_copy_remembers_members_that_are_not_in_its_list(writer: MakeWriter) -> None:
+    listed = addresses(2)
+    first, second = (writer(copies=listed[:1], address=one, members=1) for one in listed)
+    start_all([first])
+    start_all([second])
+    first.stop()
+    start_all([first])
+    assert voters(first) == {listed[1]}
 
 
 def test_from_one_member_to_three_and_back(writer: MakeWriter) -> None:

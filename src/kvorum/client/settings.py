@@ -104,8 +104,8 @@ def read_settings(
     if user is None:
         password = given.get("ETCDCTL_PASSWORD", "") if password is None else password
         user, password = parse_login(given.get("ETCDCTL_USER", ""), password)
-    if login[1] and not user:
-        raise ValueError("a password requires a user: pass user=")
+    if password and not user and (login[1] or who):
+        raise ValueError("a password requires a user")
     files = {}
     for (name, rule), path in zip(_FILES.items(), paths, strict=True):
         found = path or options.get(name, given.get(f"ETCDCTL_{name.upper()}", ""))
@@ -137,10 +137,10 @@ def _environment(*, has_user: bool) -> Mapping[str, str]:
             "ETCDCTL_DISCOVERY_SRV is set, but the client cannot look up SRV records: list the"
             " servers in ETCDCTL_ENDPOINTS instead"
         )
-    if "ETCDCTL_ENDPOINTS" in variables or DIR_VARIABLE not in variables:
+    if "ETCDCTL_ENDPOINTS" in variables or DIR_VARIABLE not in os.environ:
         return os.environ
     try:
-        stored = read_access(variables[DIR_VARIABLE])
+        stored = read_access(os.environ[DIR_VARIABLE])
     except ValueError as error:
         raise Refused(str(error)) from None
     if has_user or variables.keys() & _IDENTITY:

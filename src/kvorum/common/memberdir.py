@@ -24,6 +24,8 @@ def read_variables(path: str) -> dict[str, str]:
 def read_access(directory: str) -> dict[str, str]:
     """Return etcdctl's variables for the member in the directory that `DIR_VARIABLE` names. Raises
     ValueError unless they name a server, because a default could belong to another cluster."""
+    if not directory:  # probably from a shell variable that is not set
+        raise ValueError(f"{DIR_VARIABLE} is set, but empty")
     try:
         variables = read_variables(os.path.join(directory, ACCESS_FILE))
     except FileNotFoundError:

@@ -16,6 +16,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import AsyncIterator, Iterable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -188,7 +189,9 @@ def _orders(
     if not data_dir:
         raise ValueError("data_dir must not be empty")
     folder, own = os.path.abspath(data_dir), "" if address is None else text("address", address)
-    return JoinOrders(_entries(copies), raw.hex(), folder, own, members, after, create)
+    return JoinOrders(
+        _entries(copies), raw.hex(), folder, own, members, after, create, started=time.time()
+    )
 
 
 def _entries(copies: str | Iterable[str]) -> list[str]:
@@ -215,9 +218,12 @@ class _Keeper:
         self._leaving = threading.Event()
         self._lock = threading.Lock()
         self._program = os.getpid()
+        self._is_started = False
         self._connection: socket.socket | None = None
         self._process: int | None = None
-        """The ID of the member's process, while it belongs to this program."""
+        """The ID of the member's process, while this program is connected to it."""
+        self._may_kill_at = math.inf
+        """When that process must have reacted to `leave`, on the monotonic clock."""
         self._may_restart = False
         """Whether the connection ends for a normal reason."""
         self._session: Session | None = None
@@ -231,6 +237,7 @@ class _Keeper:
 
     def start(self) -> None:
         threading.Thread(target=self._keep_until_end, name="kvorum-join", daemon=True).start()
+        self._is_started = True
 
     def connect(self, kind: type[C]) -> C:
         """Return a client that follows the changes of members. Raises Refused, Unavailable."""
@@ -251,17 +258,19 @@ class _Keeper:
         if os.getpid() == self._program:  # in a forked child, it belongs to the parent
             with self._lock:
                 self._leaving.set()
+                self._may_kill_at = time.monotonic() + self._orders.handover + STOP_SECONDS - 1
                 if self._connection is not None:
                     _send(self._connection, "")
+                if self._is_started:
                     return self._ended
         nothing = Future[None]()
         nothing.set_result(None)
         return nothing
 
     def kill(self) -> None:
-        """End the process if it has not reacted to `leave`. A member's files survive this."""
-        if os.getpid() == self._program:
-            self._leaving.set()
+        """End the process if it hangs, or if no other program uses it and this one cannot wait. A
+        member's files survive this."""
+        if os.getpid() == self._program and time.monotonic() >= self._may_kill_at:
             with self._lock, suppress(OSError):
                 if self._process is not None:
                     os.kill(self._process, signal.SIGKILL)
@@ -337,6 +346,8 @@ class _Keeper:
             self._failures = 0
             if not self.ready.done():
                 self.ready.set_result(None)
+        elif kind == "stopping":
+            self._may_kill_at = 0.0
         elif kind == "process":
             self._process = value
         elif kind == "cluster" and self._orders.cluster not in ("", value):

@@ -34,6 +34,9 @@ class JoinOrders(NamedTuple):
     """The token of the cluster that an earlier process of this program belonged to. Unlike the data
     directory, it cannot be deleted, so the program never continues with a different cluster."""
 
+    started: float = 0.0
+    """When the program called ``join``, in seconds since 1970."""
+
     def __repr__(self) -> str:
         """Omit the secret, because this text may end up in a log."""
         return f"<JoinOrders for {self.data_dir}>"

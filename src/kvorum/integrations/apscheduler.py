@@ -1,13 +1,15 @@
 """A job store that many APScheduler 3 schedulers share. docs/apscheduler.md explains it."""
 
+import asyncio
 import json
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from fnmatch import fnmatchcase
+from functools import wraps
 from importlib import import_module
-from inspect import isfunction
+from inspect import iscoroutinefunction, isfunction
 from time import monotonic
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
@@ -45,6 +47,22 @@ class _Job(Job):  # type: ignore[misc]
 
     def _get_run_times(self, now: datetime) -> Any:
         return self.times
+
+    def notice_cancellation(self) -> None:
+        """Set `is_interrupted` if the task of a coroutine job is cancelled. APScheduler reports
+        that like a CancelledError from one of the job's own tasks, which is just an error."""
+        function = self.func
+
+        @wraps(function)
+        async def run(*args: Any, **kwargs: Any) -> Any:
+            try:
+                return await function(*args, **kwargs)
+            except asyncio.CancelledError:
+                task = asyncio.current_task()
+                self.is_interrupted |= task is not None and task.cancelling() > 0
+                raise
+
+        self.func = run
 
 
 class _Decided(NamedTuple):
@@ -227,6 +245,8 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
     def _prepare(self, entry: Entry, job: Any, now: datetime) -> Any:
         job.runner = self._scheduler._lookup_executor(job.executor)
         self._observe(job.runner)
+        if iscoroutinefunction(job.func):
+            job.notice_cancellation()
         kind, _, name = entry.key.partition("/")
         steps: list[Any] = [Put(entry.key, entry.raw)]
         following = job.next_run_time
@@ -298,8 +318,8 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
         for name, job in self._running.copy().items():
             if (event.jobstore, event.job_id) != (self._alias, job.id):
                 continue
-            # APScheduler reports a cancellation or Ctrl-C like an error of the job itself.
-            if not isinstance(event.exception, Exception | SystemExit | None):
+            # APScheduler reports these like errors of the job itself.
+            if type(event.exception).__name__ in ("KeyboardInterrupt", "GreenletExit"):
                 job.is_interrupted |= any(one.timestamp() == ended for one in job.times)
             if ended == job.times[-1].timestamp() and not job.is_interrupted:
                 job.done = True

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
-from functools import cached_property, wraps
+from functools import cached_property, partial
 from queue import Empty, SimpleQueue
 from threading import Event, Thread, current_thread
 from typing import Any, Final
@@ -153,6 +153,8 @@ class _Plan:
     the schedule `is_polled`."""
 
     last = wake = 0
+    pending = 0
+    """When a polled at-least-once schedule said that it was due, until that run is sent."""
     guards: list[Any]
 
     def __init__(self, entry: Any) -> None:
@@ -258,7 +260,7 @@ class _Plan:
     def due(self, now: int) -> int:
         """Return the oldest due time within `catch_up`, or else the latest one."""
         if self.is_polled:
-            return _now() + 1  # not before the moment at which it was due
+            return self.pending or _now() + 1  # not before the moment at which it was due
         span = max(self.catch_up, 1)
         while (due := self.after(max(self.last, now - span))) > now and now - span > self.last:
             span *= 2
@@ -330,6 +332,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     def _campaign(self) -> None:
         self.app.set_current()
+        # A new queue, because an abandoned thread may still take changes from its own.
+        changes = self._changed = SimpleQueue[str]()
         election, pause = self._db.lead("leader", value=socket.gethostname(), ttl=self._ttl), 0.0
         while not self._closed.is_set() and current_thread() is self._thread:
             began = time.monotonic()
@@ -337,10 +341,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 log.info("beat: Standing by behind %s", election.contenders() or "nobody")
                 with (
                     election as self._lead,
-                    self._db.mirror(on_change=lambda change: self._changed.put(change.key)) as keys,
+                    self._db.mirror(on_change=lambda change: changes.put(change.key)) as keys,
                 ):
                     log.info("beat: Leading")
-                    self._serve(self._lead, keys)
+                    self._serve(self._lead, keys, changes)
             except Exception as error:  # such as a broker that another machine may reach
                 if current_thread() is self._thread:
                     self._lead = None
@@ -348,7 +352,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 if not self._closed.wait(pause):
                     log.warning("beat: Not leading: %r", error)
 
-    def _serve(self, lead: Lock, keys: Mirror[bytes]) -> None:
+    def _serve(self, lead: Lock, keys: Mirror[bytes], changes: SimpleQueue[str]) -> None:
         plans: dict[str, _Plan] = {}
         configured: dict[str, dict[str, Any]] = {}
         changed, compared = [*keys], 0
@@ -365,17 +369,19 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 if plan := self._plan(name, lead, keys):
                     plans[name] = plan
             now, changed = _now(), []
-            if due := [plan for plan in plans.values() if plan.wake <= now and self._is_due(plan)]:
+            if due := [
+                plan for plan in plans.values() if plan.wake <= now and self._is_due(plan, lead)
+            ]:
                 self._run(due, lead)
                 keys.wait(timeout=10)
             wake = min([now + 1000, *(plan.wake for plan in plans.values())])
             with suppress(Empty):
                 while True:
                     seconds = 0 if changed else max(wake - _now(), 0) / 1000
-                    changed.append(self._changed.get(timeout=seconds))
+                    changed.append(changes.get(timeout=seconds))
 
-    def _is_due(self, plan: _Plan) -> bool:
-        if not plan.is_polled:
+    def _is_due(self, plan: _Plan, lead: Lock) -> bool:
+        if not plan.is_polled or plan.pending:
             return True
         try:
             is_due = plan.poll()
@@ -383,14 +389,18 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             log.error("beat: The schedule of %r has failed: %r", plan.entry.name, error)
             is_due, plan.wake = False, _now() + _POLL_MS
         self._polled[plan.entry.name] = plan.wake
+        if is_due and plan.at_least_once:  # it may not say so again, so the next leader must know
+            self._record(plan, plan.last, lead, pending=plan.due(_now()))
+            return False
         return is_due
 
     def _plan(self, name: str, lead: Lock, keys: Mirror[bytes]) -> _Plan | None:
         stored, disabled, run = found = [keys.get(f"{kind}/{name}") for kind in _KINDS]
         guards = [e or Key(f"{kind}/{name}").missing for kind, e in zip(_KINDS, found, strict=True)]
-        last, rule = 0, None
+        last, rule, pending = 0, None, 0
         with suppress(Exception):  # an invalid record is replaced
-            last, rule = (int(run.json()["due"]), run.json()["rule"]) if run else (0, None)
+            record = run.json() if run else {}
+            last, rule, pending = int(record["due"]), record["rule"], int(record.get("pending", 0))
         if not stored and name not in self.schedule:
             # The record is kept for a while, so that an old `last_run_at` does not count again.
             if run and last < _now() - 30_000 * _DAY:
@@ -405,7 +415,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             plan.last, plan.guards = last, guards
             plan.wake = plan.after(last if rule == plan.rule else _now())
             if plan.is_polled:
-                plan.wake = self._polled.get(name, 0)
+                plan.pending = pending if rule == plan.rule else 0
+                plan.wake = 0 if plan.pending else self._polled.get(name, 0)
             has_start = entry or "last_run_at" in dict(self.app.conf.beat_schedule.get(name, ()))
             start = plan.entry.schedule.maybe_make_aware(plan.entry.last_run_at)
             since = int(start.timestamp() * 1000) if has_start else 0
@@ -422,11 +433,11 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self._record(plan, since if is_new else max(last, _now()), lead)
         return plan
 
-    def _record(self, plan: _Plan, due: int, lead: Lock) -> bool:
+    def _record(self, plan: _Plan, due: int, lead: Lock, **more: int) -> bool:
         """Return whether the run was recorded. Either way, the entry is planned again."""
         key, plan.wake = f"runs/{plan.entry.name}", _NEVER
         # The random part identifies this write, if its response is lost.
-        value = json.dumps({"due": due, "rule": plan.rule, "write": uuid4().hex})
+        value = json.dumps({"due": due, "rule": plan.rule, "write": uuid4().hex} | more)
         while True:
             try:
                 done = self._db.commit(
@@ -464,11 +475,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def _send(self, plan: _Plan, due: int, producer: Any) -> bool:
         entry, when = plan.entry, datetime.fromtimestamp(due / 1000, UTC).isoformat()
         log.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
-        # A repetition must have the same ID, although a polled schedule has no fixed due time.
-        run = f"after {plan.last}" if plan.is_polled else when
         try:
             options = plan.options | {
-                "task_id": str(uuid5(NAMESPACE_URL, f"{entry.task} {entry.name} {run}")),
+                "task_id": str(uuid5(NAMESPACE_URL, f"{entry.task} {entry.name} {when}")),
                 "headers": {**(plan.options.get("headers") or {}), "due": when},
                 "retry": False,  # a retry could double the message
             }
@@ -493,15 +502,15 @@ class Once(Task):  # type: ignore[misc]
         # Many base classes, such as the one from Flask's documentation, override __call__ without
         # calling super(). So this wraps whichever one the task ends up with.
         super().__init_subclass__(**options)
-        call = cls.__call__
+        own = vars(cls).get("__call__")
 
-        @wraps(call)
         def call_once(self: Once, *args: Any, **kwargs: Any) -> Any:
+            call = partial(own, self) if own else super(cls, self).__call__
             request = self.request
             if not request.get("due") or request.get("kvorum_once"):  # not scheduled, or nested
-                return call(self, *args, **kwargs)
+                return call(*args, **kwargs)
             request.kvorum_once = True
-            return self._once(lambda: call(self, *args, **kwargs))
+            return self._once(lambda: call(*args, **kwargs))
 
         cls.__call__ = call_once
 

@@ -10,6 +10,7 @@ import shutil
 import socket
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -35,8 +36,9 @@ ROUND: Final = 1.0
 """The interval between two rounds at other times, in seconds."""
 _CALL_SECONDS: Final = 2.0
 _STATE: Final = "copy.json"
+_KNOWN: Final = "members.txt"
 _HEAD: Final = "# kvorum.embed.join writes this file at every start. Do not edit it.\n"
-_REPLACEABLE: Final = (_STATE, SOCKET, "kvorum.log", "kvorum.yaml", "kvorumctl.env", "tls")
+_REPLACEABLE: Final = (_STATE, _KNOWN, SOCKET, "kvorum.log", "kvorum.yaml", "kvorumctl.env", "tls")
 """Files without data, which a process may write again just after its directory was deleted."""
 
 
@@ -81,8 +83,10 @@ class LocalCopy:
         self.view: tuple[str, ...] = ()
         self.serves = self.is_ready = False
         self._client: DirectClient | None = None
-        self.known: list[str] = []
-        """The addresses of the members, when this copy last saw them."""
+        self._known_file = os.path.join(home.folder, _KNOWN)
+        self.known = read(self._known_file).split() if self.state.cluster else []
+        """The addresses of the members, when this copy last saw them. They are saved because none
+        of them may be in the list after a deployment."""
         self.greeter = Greeter(home, self.greeting)
         threading.Thread(target=self._watch_folder, name="folder", daemon=True).start()
 
@@ -250,7 +254,11 @@ class LocalCopy:
             members = self.client(to).cluster.members()
         except Error:
             return []
-        self.known = [addresses.address_of(member.peer_urls[0]) for member in members]
+        known = [addresses.address_of(member.peer_urls[0]) for member in members]
+        if known != self.known:
+            self.known = known
+            with suppress(OSError):  # a full disk must not keep the copy from working
+                write(self._known_file, "".join(f"{address}\n" for address in known))
         return members
 
     def announce(self, members: list[Member]) -> None:

@@ -45,7 +45,7 @@ class Programs:
         if orders is None:
             sys.exit()
         self.orders = orders
-        """Those of the program that connected last, so that a reload can change them."""
+        """Those of the program that started last, so that a reload can change them."""
         self.is_needed: Callable[[], bool] = lambda: False
         """Whether the cluster is about to change, and needs this member until then."""
         self._left = threading.Event()
@@ -139,9 +139,9 @@ class Programs:
 
     def _adopt_orders(self) -> None:
         # A program that has been in a cluster must never help to create another one.
-        all_orders = [self.orders, *self._connections.values()]
-        cluster = next((one.cluster for one in all_orders if one.cluster), "")
-        self.orders = all_orders[-1]._replace(cluster=cluster)
+        connected = self._connections.values()
+        cluster = next((one.cluster for one in (self.orders, *connected) if one.cluster), "")
+        self.orders = max(connected, key=lambda one: one.started)._replace(cluster=cluster)
 
     def _follow(self, connection: socket.socket, lines: Iterator[bytes]) -> None:
         """Wait until a program leaves or exits."""
@@ -154,6 +154,7 @@ class Programs:
                 connection.close()
                 return
             self._left.set()
+            self.report("stopping", True)
         self._stop(0 if has_exited else self.orders.handover)
 
     def _stop(self, handover: float) -> NoReturn:

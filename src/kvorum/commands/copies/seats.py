@@ -58,6 +58,8 @@ def target_size(seats: Sequence[Seat], requests: Sequence[Request]) -> int:
         return wanted
     if size % 2 == 0:  # return to the size before a failure, or finish a handover
         size += 1 if all(one.members > size for one in requests) else -1
+    if any(seat.away and not seat.learner for seat in seats):
+        return size  # the cluster would refuse to grow, so that member must be replaced first
     available = {one.address for one in staying} | {one.address for one in seats if not one.leaves}
     return max(size, min(wanted, (len(available) - 1) | 1))
 
@@ -83,8 +85,13 @@ def next_change(
     lists = [one.listed for one in requests if one.listed and one.members < len(seats)]
     unlisted = [seat for seat in seats if any(seat.address not in listed for listed in lists)]
     is_leaving = any(seat.leaves for seat in seats)
-    if len(seats) > members or any(seat.away or seat.leaves for seat in unlisted):
-        return _shrink(seats, seats if len(seats) > members else unlisted, unlisted, leader)
+    if any(seat.away or seat.leaves for seat in unlisted):
+        return _shrink(seats, unlisted, unlisted, leader)
+    if len(seats) > members:
+        is_restarting = any(seat.leaves or 0 < seat.away < patience for seat in seats)
+        if unlisted and is_restarting and len(seats) % 2:
+            return None  # that member is meant to stay, so the others go when it is back
+        return _shrink(seats, seats, unlisted, leader)
     if not spares:
         return None  # without a successor, a member that may return is better than none
     # A voter that is down goes first, because the majority is counted from all voters.

@@ -40,6 +40,7 @@ class Steward:
     def __init__(self, copy: LocalCopy) -> None:
         self._copy = copy
         self._is_needed = True
+        self._orders = copy.orders
         self._away_since: dict[int, float] = {}
         self._led = 0.0
         """When the last round as leader ended."""
@@ -75,6 +76,9 @@ class Steward:
         client = copy.client([copy.address])
         self._keep_address(client, own)
         copy.announce(members)
+        if self._orders != copy.orders:  # a reloaded program may have another list
+            self._orders = copy.orders
+            copy.look_around()
         if copy.programs.leaves:
             self._is_needed = bool(self._pending_change(members, own))
         elif not copy.is_ready and (reason := self._pending_change(members, own)):

@@ -27,11 +27,13 @@ def add_own_member(call: Invocation, environ: Mapping[str, str]) -> None:
     Failure if ``KVORUM_DIR`` is set, and cannot be used."""
     if _SERVERS.intersection(call.given):
         return
-    if directory := environ.get(DIR_VARIABLE):
+    if DIR_VARIABLE in environ:
         try:
-            variables = read_access(directory)
+            variables = read_access(environ[DIR_VARIABLE])
         except ValueError as error:
             raise Failure(str(error), BAD_ARGUMENTS) from None
+    elif "ETCDCTL_ENDPOINTS" in environ:
+        raise Failure("ETCDCTL_ENDPOINTS is set, but empty", BAD_ARGUMENTS)
     elif _SECURITY.intersection(call.given):
         return  # as with etcdctl, these are meant for the default server
     else:
