@@ -42,6 +42,7 @@ _PLAIN = "args", "kwargs", "name", "executor", "misfire_grace_time", "coalesce",
 
 
 class _Job(Job):  # type: ignore[misc]
+    func: Any
     done = is_interrupted = False
     idle_since = 0.0
 

@@ -91,6 +91,7 @@ def test_members_that_were_not_named_are_tried_as_well(cluster: Cluster, with_us
     with Client(first.endpoint, user=root[0], password=root[1]) as db, db.watch() as changes:
         db.put("a", "1")
         first.kill()
+        db.get("a")  # a write would be in doubt if the end of the connection arrives after it
         db.put("a", "2")
         assert [changes.wait(10).entry.text for _ in range(2)] == ["1", "2"]  # type: ignore[union-attr]
 
