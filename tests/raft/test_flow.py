@@ -224,6 +224,17 @@ def test_an_answer_from_before_the_log_does_not_end_it():
     assert (peer(leader).state, peer(leader).match) == (SNAPSHOT, 3)
 
 
+def test_late_responses_from_a_slow_disk_cause_no_second_snapshot():
+    leader = behind().propose(b"a").acknowledge(3)
+    leader.node.report_snapshot(MemberID(2), True, Index(6))
+    leader.take()
+    leader.receive(MsgType.APP_RESP, 2, 2, index=Index(3))
+    leader.receive(MsgType.APP_RESP, 2, 2, index=Index(5), reject=True, reject_hint=Index(3))
+    leader.receive(MsgType.HEARTBEAT_RESP, 2, 2)
+    assert (peer(leader).state, peer(leader).next) == (PROBE, 7)
+    assert not leader.take(MsgType.SNAP)
+
+
 def test_a_silent_member_gets_no_snapshot():
     leader = lone(1, (1, 2, 3), 1, 1, 1, term=1).win().acknowledge(3)
     leader.storage.create_snapshot(Index(5))

@@ -14,6 +14,7 @@ from kvorum.member.raft.progress import Progress
 from kvorum.member.raft.step import forget_leader, step, tick
 from kvorum.member.raft.types import (
     EMPTY_HARD_STATE,
+    NO_INDEX,
     NONE,
     RESPONSE_MSGS,
     AnyConfChange,
@@ -124,10 +125,11 @@ class RawNode:
         if pr := self.progress().get(member):
             replication.on_unreachable(self.raft, member, pr)
 
-    def report_snapshot(self, member: MemberID, ok: bool) -> None:
-        """Report whether a snapshot was delivered to ``member``. Call this for every MsgSnap."""
+    def report_snapshot(self, member: MemberID, ok: bool, index: Index = NO_INDEX) -> None:
+        """Report whether a snapshot was delivered to ``member``. Call this for every MsgSnap.
+        ``index`` is that of the snapshot, if it is newer than the one in the message."""
         if pr := self.progress().get(member):
-            replication.on_snapshot_status(self.raft, member, pr, ok)
+            replication.on_snapshot_status(self.raft, member, pr, ok=ok, index=index)
 
     def progress(self) -> dict[MemberID, Progress]:
         """Return what a leader knows about each member's log; empty on other members. The result

@@ -129,7 +129,11 @@ def on_append_response(r: Raft, m: Message, pr: Progress) -> None:
 def _advance_flow(r: Raft, m: Message, pr: Progress) -> None:
     """Handle an accepted append: free its place in the window, or start to replicate."""
     if pr.state is ProgressState.PROBE:
-        pr.become_replicate()
+        # A slow disk acknowledges old entries after a snapshot has arrived. Unlike etcd, keep
+        # probing after that snapshot, because going back would send another one each time.
+        is_outdated = pr.match + 1 < min(pr.next, r.log.first_index())
+        if not is_outdated:
+            pr.become_replicate()
     elif pr.state is ProgressState.REPLICATE:
         pr.inflights.free_to(m.index)
     elif pr.match + 1 >= r.log.first_index():
@@ -188,11 +192,15 @@ def on_heartbeat_response(r: Raft, m: Message, pr: Progress) -> None:
     reads.on_heartbeat_response(r, m)
 
 
-def on_snapshot_status(r: Raft, to: MemberID, pr: Progress, ok: bool) -> None:
-    """Handle the transport's report on whether a snapshot was delivered."""
+def on_snapshot_status(r: Raft, to: MemberID, pr: Progress, *, ok: bool, index: Index) -> None:
+    """Handle the transport's report on whether the snapshot at ``index`` was delivered."""
     if pr.state is not ProgressState.SNAPSHOT:
         return
-    if not ok:
+    if ok:
+        # The server sends its latest state. A probe at the requested index could be mistaken for an
+        # earlier append, whose rejection is still waiting for the member's disk.
+        pr.pending_snapshot = max(pr.pending_snapshot, index)
+    else:
         # The snapshot never arrived, so the probe must not start after it.
         pr.pending_snapshot = NO_INDEX
     pr.become_probe()

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kvorum.common.log import get_logger
-from kvorum.common.types import MemberID
+from kvorum.common.types import Index, MemberID
 from kvorum.member.backend import BackendError
 from kvorum.member.membership import RaftCluster
 from kvorum.member.peer.interface import OutgoingSnapshot, RemovedMember, WrongMember
@@ -118,6 +118,6 @@ class PeerHost:
         # First release the log, then notify Raft, which starts sending the entries that were
         # protected.
         self.source.reported(member, ok)
-        self.raft.report_snapshot(member, ok)
+        self.raft.report_snapshot(member, ok, self.source.sent.pop(member, Index(0)))
         if not ok:
             self.on_snapshot_failed()

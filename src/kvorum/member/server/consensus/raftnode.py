@@ -297,9 +297,9 @@ class RaftNode:
             self._node.report_unreachable(member)
             self.wake()
 
-    def report_snapshot(self, member: MemberID, ok: bool) -> None:
+    def report_snapshot(self, member: MemberID, ok: bool, index: Index) -> None:
         if not self._stopped:
-            self._node.report_snapshot(member, ok)
+            self._node.report_snapshot(member, ok, index)
             self.wake()
 
     def stop(self) -> None:

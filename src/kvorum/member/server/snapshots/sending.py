@@ -19,7 +19,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Final
 
 from kvorum.common.log import get_logger
-from kvorum.common.types import MemberID
+from kvorum.common.types import Index, MemberID
 from kvorum.member.backend import Backend
 from kvorum.member.membership import RaftCluster
 from kvorum.member.peer.interface import OutgoingSnapshot
@@ -52,6 +52,8 @@ class SnapshotSource:
 
     def __post_init__(self) -> None:
         self.logged_bytes = 0
+        self.sent: dict[MemberID, Index] = {}
+        """The index of the snapshot that each member is receiving. The owner removes it."""
         self._holds = 0  # snapshots that are being sent, or were delivered recently
         self._held_since = 0  # `logged_bytes` when the first of these started
 
@@ -100,6 +102,7 @@ class SnapshotSource:
                     "snapshot_index": database.index,
                     "bytes": database.size,
                 }
+                self.sent[message.to] = database.index
                 started = self.loop.time()
                 lg.info("sending merged snapshot", **about)
                 yield OutgoingSnapshot(complete, database.size, _logged(database), database.image)
