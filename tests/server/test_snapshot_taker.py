@@ -260,6 +260,21 @@ def test_a_purge_keeps_the_databases_that_wait_for_their_installation(tmp_path: 
     run(tmp_path, story)
 
 
+def test_purges_do_not_pile_up_on_a_slow_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def story(bench: Bench) -> None:
+        purges: list[int] = []
+        monkeypatch.setattr(bench.files, "release_dbs", purges.append)
+        for expected in (1, 2):
+            for _ in range(10):
+                bench.taker.purge(1, 1)
+            await bench.idle()
+            assert len(purges) == expected
+
+    run(tmp_path, story)
+
+
 def test_old_files_are_purged_and_needed_ones_are_not(tmp_path: Path) -> None:
     async def story(bench: Bench) -> None:
         for number in range(1, 6):

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 from kvorum.common import failpoint
@@ -75,6 +76,7 @@ class SnapshotTaker:
     def __post_init__(self) -> None:
         self._memory_count = min(self.count, MEMORY_COUNT)
         self._running = False  # whether a snapshot is being written to disk
+        self._purging = False
         self._forced = False
         self._committed = Index(0)
         self._kept: deque[tuple[Index, int]] = deque()
@@ -228,13 +230,23 @@ class SnapshotTaker:
     def purge(self, max_snapshots: int, max_wals: int) -> None:
         """Delete the oldest ``.snap`` and ``.wal`` files in the log's thread, until at most these
         numbers are left. 0 means no limit. Also delete the received databases that are older than
-        this member's own."""
+        this member's own. Does nothing while the previous purge is waiting for the disk, because
+        purges would otherwise pile up before the log's writes on a slow disk."""
+        if self._purging:
+            return
+        self._purging = True
         outdated = self._committed
-        self.disk.submit(lambda: self.files.release_dbs(outdated), self._purged)
-        if max_snapshots:
-            self.disk.submit(lambda: self.files.purge(max_snapshots), self._purged)
-        if max_wals:
-            self.disk.submit(lambda: self.wal.purge(max_wals), self._purged)
+
+        def delete() -> list[Path]:
+            self.files.release_dbs(outdated)
+            snapshots = self.files.purge(max_snapshots) if max_snapshots else []
+            return snapshots + (self.wal.purge(max_wals) if max_wals else [])
+
+        def done(result: object) -> None:
+            self._purging = False
+            self._purged(result)
+
+        self.disk.submit(delete, done)
 
     def _purged(self, result: object) -> None:
         # A file that could not be deleted does no harm, and the next purge tries again.
