@@ -20,7 +20,7 @@ CLIENT: Final = {
     "integrations": "*",
     "recipes": "*",
     # What the client imports. tests/house/test_distributions.py checks that nothing is missing.
-    "common": "__init__ directories errors gotext keyranges types",
+    "common": "__init__ directories errors gotext keyranges memberdir types",
     "common/bolt": "*",
     "common/h2": "__init__ client/* core/*",
     "common/net": "__init__ credentials dialer keepalive urls",
