@@ -466,7 +466,9 @@ def test_a_rebuild_does_not_hide_a_short_log(members: MemberFactory, kvorum: Pat
     call(member, PUT, key=b"late")
     member.stop()
     log.write_bytes(older)
-    for at in pages_with(member, value(7)):
+    # A reused page can contain old records in its free space. These two lead to the applied index.
+    needed = pages_with(member, b"consistent_index") | pages_with(member, b"authUsers")
+    for at in pages_with(member, value(7)).keys() - needed.keys():
         overwrite(member, at, bytes(PAGE))
     member.spawn()
     assert "the log is damaged, too: it ends at entry" in refusal(member)
