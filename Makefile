@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # Each run has its own cache of failed tests, so that they can be repeated, and ends with a list of skipped
 # and failed tests.
-PYTEST = $(BIN)/python -m pytest -rsfE -o cache_dir=.pytest_cache/$@
+PYTEST = $(PYTEST_WRAPPER) $(BIN)/python -m pytest -rsfE -o cache_dir=.pytest_cache/$@
 
 # Install with uv, because pip takes five times as long; bytecode is created at the first use. uv does not
 # read pip's settings, such as a private registry, so if uv fails, use pip.

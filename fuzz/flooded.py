@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import subprocess
 import time
@@ -30,6 +31,8 @@ LOGIN_SECONDS: Final = 0.1
 """The time between two logins of a well-behaved user."""
 LOGIN_TIMEOUT: Final = 5.0
 """Seconds for such a login. It may have to wait for one of each other connection."""
+UNTIMED_LOGIN_TIMEOUT: Final = 120.0
+"""The same, in a run that does not judge waiting times because the machine is busy."""
 
 KEPT: Final = "memory is not returned"
 
@@ -105,9 +108,10 @@ class Flooded(Filled):
     def _log_in_until(self, flood: Any) -> str:
         """Log in repeatedly until the flood is over. Return the first error, if any."""
         error = ""
+        timeout = LOGIN_TIMEOUT if math.isfinite(self._patience) else UNTIMED_LOGIN_TIMEOUT
         while True:
             is_last = flood.done()
-            reply = self.target.client.raw(_AUTHENTICATE, _LOGIN, timeout=LOGIN_TIMEOUT)
+            reply = self.target.client.raw(_AUTHENTICATE, _LOGIN, timeout=timeout)
             error = error or ("" if reply.ok else reply.details)
             if is_last:
                 return error

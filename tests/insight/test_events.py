@@ -131,8 +131,13 @@ def test_all_members_tell_of_an_event_and_it_is_told_once(kvorum_cluster: Cluste
     )
 
     former.restart()
-    found = asked(other)
-    assert not found.silent
+
+    def from_all() -> pb.EventsResponse | None:
+        """A sidecar that has just started may need more than a second for its first response."""
+        response = asked(other)
+        return None if response.silent else response
+
+    found = wait_for(from_all, "events of all members")
     started = [one.text for one in found.events if one.text == f"{former.name} started"]
     assert len(started) == 2
     times = [one.time for one in found.events]

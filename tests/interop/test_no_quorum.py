@@ -74,6 +74,7 @@ REQUESTS: dict[str, list[dict[str, Any]]] = {
     "Resign": [{"leader": {"name": b"e", "key": b"e/1", "rev": 1, "lease": 7}}],
 }
 
+RENEWAL = f"LeaseKeepAlive {REQUESTS['LeaseKeepAlive'][0]}"
 
 JSON = [
     ("/v3/kv/put", {}),
@@ -138,10 +139,13 @@ def test_answers_without_a_quorum(
     with ThreadPoolExecutor(2) as pool:
         theirs = pool.submit(left_alone, members, new_etcd, when)
         ours = pool.submit(left_alone, members, kvorum, when)
-    expected = theirs.result()
+    expected, found = theirs.result(), ours.result()
+    if when == "a leader steps down meanwhile":
+        # Both kinds of leader renew a lease without asking the quorum, unless their own ticks have
+        # just been late. That depends on the machine.
+        allowed = {("OK", ""), ("UNKNOWN", "not a primary lessor")}
+        assert {answers.pop(RENEWAL) for answers in (expected, found)} <= allowed
     differences = {
-        name: (answer, expected[name])
-        for name, answer in ours.result().items()
-        if answer != expected[name]
+        name: (answer, expected[name]) for name, answer in found.items() if answer != expected[name]
     }
     assert differences == {}

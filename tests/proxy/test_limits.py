@@ -38,8 +38,10 @@ async def test_more_watches_than_a_connection_has_streams(members: MemberFactory
 
 
 @story
-async def test_a_canceled_lock_is_released_at_once(member: Member, proxy: Member) -> None:
+async def test_a_canceled_lock_is_released_at_once(members: MemberFactory) -> None:
     """Even while the proxy ends more watches than a connection may reset."""
+    member = single(members)  # the shared one sends each watch five progress notices per second
+    proxy = proxy_for(members, [member])
     async with Caller(member) as direct, Caller(proxy) as waiter:
         first, second = [(await direct("LeaseGrant", TTL=300)).ID for _ in range(2)]
         await direct("Lock", name=b"job", lease=first)

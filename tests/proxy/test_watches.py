@@ -264,10 +264,10 @@ async def test_an_event_above_the_limit_ends_the_call(
 
 
 @story
-async def test_leaving_with_many_watches_does_not_disturb_others(
-    member: Member, proxy: Member
-) -> None:
+async def test_leaving_with_many_watches_does_not_disturb_others(members: MemberFactory) -> None:
     """A member closes a connection that resets more than 2,000 calls at once."""
+    member = single(members)  # the shared one sends each watch five progress notices per second
+    proxy = proxy_for(members, [member])
     async with Caller(proxy) as staying:
         await staying.watch(b"staying")
         async with Caller(proxy) as leaving:

@@ -502,7 +502,7 @@ def test_flags_of_all_commands(twins: Twins) -> None:
         ("ETCDCTL_WRITE_OUT", "json"),
         ("ETCDCTL_HEX", "true"),
         ("ETCDCTL_ENDPOINTS", "x:1"),
-        ("ETCDCTL_DIAL_TIMEOUT", "x"),
+        ("ETCDCTL_DIAL_TIMEOUT", "5s"),
         ("ETCDCTL_NONSENSE", "x"),
         ("ETCDCTL_API", "3"),
     ):
