@@ -76,6 +76,15 @@ async def ask(client: Client, **fields: Any) -> insightpb.TrafficResponse:
 
 
 @story
+async def test_a_request_without_an_end_can_be_used_again(tmp_path: Path) -> None:
+    """Doctor and the dashboard keep theirs, and must not stay at the time of its first use."""
+    async with serving(tmp_path) as (member, _):
+        request = insightpb.TrafficRequest()
+        await (await insight_of(member)).ask("Traffic", request)
+        assert request == insightpb.TrafficRequest()
+
+
+@story
 async def test_each_of_few_calls_is_counted(tmp_path: Path) -> None:
     async with serving(tmp_path) as (member, client):
         await begin(member)

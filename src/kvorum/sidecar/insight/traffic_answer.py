@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from heapq import nlargest
 from operator import attrgetter
 from typing import Any, Final
@@ -64,7 +65,8 @@ class TrafficQuestion(Gathered):
         self._watches = OpenWatches(self.known)
 
     async def answer(self, request: pb.TrafficRequest) -> Any:
-        # All members must use the same time range.
+        # All members must use the same time range. The caller may use its request again later.
+        request = copy(request)
         request.until = request.until or int(self.known.unix_time() * 1000)
         answer: Any = await super().answer(request)
         _add_tables(answer, request)
