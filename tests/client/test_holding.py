@@ -28,7 +28,8 @@ def test_one_holds_a_lock_at_a_time(db: Client) -> None:
         started = time.monotonic()
         with pytest.raises(TimeoutError), db.lock("nightly", timeout=0.2):
             pass
-        assert time.monotonic() - started >= 0.2
+        # If a call is still running, the server ends it, by a clock that counts milliseconds.
+        assert time.monotonic() - started >= 0.2 - 0.002
         assert db.commit(Put("last", "done"), when=lock)
     assert not lock.held
     assert db.get("running") is None
