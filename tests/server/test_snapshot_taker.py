@@ -275,6 +275,23 @@ def test_purges_do_not_pile_up_on_a_slow_disk(
     run(tmp_path, story)
 
 
+def test_the_log_is_purged_although_a_snapshot_cannot_be_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def deny(keep: int) -> None:
+        raise PermissionError
+
+    async def story(bench: Bench) -> None:
+        purges: list[int] = []
+        monkeypatch.setattr(bench.files, "purge", deny)
+        monkeypatch.setattr(bench.wal, "purge", purges.append)
+        bench.taker.purge(1, 2)
+        await bench.idle()
+        assert (purges, bench.failures) == ([2], [])
+
+    run(tmp_path, story)
+
+
 def test_old_files_are_purged_and_needed_ones_are_not(tmp_path: Path) -> None:
     async def story(bench: Bench) -> None:
         for number in range(1, 6):

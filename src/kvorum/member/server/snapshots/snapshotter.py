@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
+from functools import partial
 from typing import Final
 
 from kvorum.common import failpoint
@@ -235,18 +235,17 @@ class SnapshotTaker:
         if self._purging:
             return
         self._purging = True
-        outdated = self._committed
-
-        def delete() -> list[Path]:
-            self.files.release_dbs(outdated)
-            snapshots = self.files.purge(max_snapshots) if max_snapshots else []
-            return snapshots + (self.wal.purge(max_wals) if max_wals else [])
+        steps: list[Callable[[], object]] = [partial(self.files.release_dbs, self._committed)]
+        if max_snapshots:
+            steps.append(partial(self.files.purge, max_snapshots))
+        if max_wals:
+            steps.append(partial(self.wal.purge, max_wals))
 
         def done(result: object) -> None:
             self._purging = False
             self._purged(result)
 
-        self.disk.submit(delete, done)
+        self.disk.submit(partial(_run_purge_steps, steps), done)
 
     def _purged(self, result: object) -> None:
         # A file that could not be deleted does no harm, and the next purge tries again.
@@ -254,5 +253,12 @@ class SnapshotTaker:
             lg.warn("failed to purge files", error=str(result))
         elif isinstance(result, BaseException):
             self.failed(result)
-        elif result:
-            lg.info("purged files", paths=[str(path) for path in result])  # type: ignore[attr-defined]
+
+
+def _run_purge_steps(steps: list[Callable[[], object]]) -> None:
+    """Run all steps, so that a snapshot that cannot be deleted does not let the log grow."""
+    for step in steps:
+        try:
+            step()
+        except OSError as error:
+            lg.warn("failed to purge files", error=str(error))
