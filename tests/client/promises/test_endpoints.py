@@ -106,6 +106,9 @@ def test_an_address_that_leads_to_another_cluster_is_told_nothing(
             url = parse_endpoint(other.endpoint, secure=False)
             db._transport.session.endpoints.append(Endpoint(url, is_given=False))
             member.kill()
+            # A write would be in doubt if the end of the connection arrives after it.
+            with pytest.raises(Unavailable):
+                db.get("a")
             with pytest.raises(Unavailable):
                 db.put("a", "2")
         with Client(other.endpoint) as db:
