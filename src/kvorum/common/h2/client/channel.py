@@ -243,7 +243,8 @@ class Channel:
             if isinstance(error, asyncio.CancelledError):
                 raise
             text = unreachable(self._url, NO_RESPONSE)
-            if self._link is not None and self._link.core.usable and self._link.core.settled:
+            core = self._link and self._link.core
+            if core and core.usable and core.settled and core.full:
                 text = "the server accepts no more concurrent calls, and none ended in time"
             raise RpcError(Code.DEADLINE_EXCEEDED, text, unprocessed=True) from None
         finally:
