@@ -282,14 +282,18 @@ def test_the_log_is_purged_although_a_snapshot_cannot_be_deleted(
         raise PermissionError
 
     async def story(bench: Bench) -> None:
-        purges: list[int] = []
+        for number in range(1, 6):
+            bench.append(10, size=1000)  # ten of them overflow a segment
+            bench.committed(10 * number)
+            await bench.idle()
+        oldest = min((tmp_path / "wal").glob("*.wal"))
         monkeypatch.setattr(bench.files, "purge", deny)
-        monkeypatch.setattr(bench.wal, "purge", purges.append)
-        bench.taker.purge(1, 2)
+        bench.taker.purge(2, 2)
         await bench.idle()
-        assert (purges, bench.failures) == ([2], [])
+        assert not oldest.exists()
+        assert not bench.failures
 
-    run(tmp_path, story)
+    run(tmp_path, story, count=9)
 
 
 def test_old_files_are_purged_and_needed_ones_are_not(tmp_path: Path) -> None:
