@@ -60,7 +60,7 @@ run: $(VENV)/.runs
 # such as a new folder, belong to the rest.
 JOBS ?= 6
 SIDE_BY_SIDE = $(MAKE) --no-print-directory --keep-going --output-sync=target -j$(or $(AT_ONCE),$(JOBS))
-PARTS := pages up clients state doors clusters keys starts crashes
+PARTS := starts pages up clients state doors clusters keys crashes
 ROOMS_keys := auth backend mvcc users
 ROOMS_state := insight lease peer raft server wal
 ROOMS_clients := client examples recipes
