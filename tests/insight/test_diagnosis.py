@@ -6,7 +6,6 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
-import pytest
 from insight.asking import ask, fill
 from support.embedded import serving, story
 from support.observing import insight_of
@@ -15,7 +14,6 @@ from support.wait import wait_for
 
 from kvorum import Client
 from kvorum.common.pb import insightpb as pb
-from kvorum.sidecar.insight.rules import senders
 from kvorum.sidecar.insight.traffic_past import Sender, Usage
 from kvorum.testing import Cluster, Member
 from kvorum.testing.members import Factory
@@ -92,9 +90,8 @@ def test_a_full_database(kvorum_factory: Factory) -> None:
 
 
 @story
-async def test_a_flood(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A client that has sent one request per second for an hour now sends as many as it can."""
-    monkeypatch.setattr(senders, "MANY_CALLS", 5)  # a busy machine cannot reach the real rate
+async def test_a_flood(tmp_path: Path) -> None:
+    """Somebody who has asked once a second for an hour does so as fast as he can."""
     async with serving(tmp_path) as (member, client):
         insight = await insight_of(member)
         now = int(insight.known.unix_time())
@@ -105,7 +102,7 @@ async def test_a_flood(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             insight.traffic.past.add(start, 60, {sender: usage}, ())
         found: list[pb.Finding] = []
         while not found:
-            await asyncio.gather(*(client.call(RANGE, key=b"/app/a") for _ in range(200)))
+            await asyncio.gather(*(client.call(RANGE, key=b"/app/a") for _ in range(1000)))
             await insight_of(member)
             answer: pb.DiagnoseResponse = await insight.ask("Diagnose", pb.DiagnoseRequest())
             found = [one for one in answer.findings if one.rule == "flood"]
