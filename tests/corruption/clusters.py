@@ -22,6 +22,7 @@ from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.server.repair.manifest import Manifest
 
 MANY = 60
+PAGE = 4096
 
 
 def key(number: int) -> bytes:
@@ -71,6 +72,17 @@ def flip(member: Member, what: bytes) -> int:
         for at in found:
             os.pwrite(file.fileno(), bytes([what[len(what) // 2] ^ 1]), at)
     return len(found)
+
+
+def pages_with(member: Member, text: bytes) -> dict[int, bytes]:
+    data = member.database().read_bytes()
+    pages = {at: data[at : at + PAGE] for at in range(0, len(data), PAGE)}
+    return {at: page for at, page in pages.items() if text in page}
+
+
+def overwrite(member: Member, at: int, data: bytes) -> None:
+    with member.database().open("r+b") as file:
+        os.pwrite(file.fileno(), data, at)
 
 
 def single_member_with_lost_record(member: Member, number: int) -> Member:

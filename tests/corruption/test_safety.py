@@ -16,6 +16,7 @@ import lmdb
 import pytest
 from corruption.clusters import (
     MANY,
+    PAGE,
     agree,
     call,
     fill,
@@ -25,6 +26,8 @@ from corruption.clusters import (
     if_value,
     key,
     leader_first,
+    overwrite,
+    pages_with,
     refusal,
     run_advice,
     single_member_with_lost_record,
@@ -66,22 +69,10 @@ USER_ADD, USER_DELETE, USER_LIST, USER_GRANT = (
     rpc_of("Auth", name, f"Auth{name}")
     for name in ("UserAdd", "UserDelete", "UserList", "UserGrantRole")
 )
-PAGE = 4096
 
 
 def damage_log(member: Member) -> None:
     flip_in_the_middle(LogFile(member.wal_files()[-1], random.Random()))
-
-
-def pages_with(member: Member, text: bytes) -> dict[int, bytes]:
-    data = member.database().read_bytes()
-    pages = {at: data[at : at + PAGE] for at in range(0, len(data), PAGE)}
-    return {at: page for at, page in pages.items() if text in page}
-
-
-def overwrite(member: Member, at: int, data: bytes) -> None:
-    with member.database().open("r+b") as file:
-        os.pwrite(file.fileno(), data, at)
 
 
 def live_row(index: Path, name: bytes) -> bytes:
@@ -457,21 +448,6 @@ def test_a_leader_that_was_rolled_back_does_not_vote_against_its_entries(
     leader.spawn()
     behind.start()
     agree(three, MANY + 30)
-
-
-def test_a_rebuild_does_not_hide_a_short_log(members: MemberFactory, kvorum: Path) -> None:
-    [member] = filled_cluster([members(kvorum)])
-    log = member.wal_files()[0]
-    older = log.read_bytes()
-    call(member, PUT, key=b"late")
-    member.stop()
-    log.write_bytes(older)
-    # A reused page can contain old records in its free space. These two lead to the applied index.
-    needed = pages_with(member, b"consistent_index") | pages_with(member, b"authUsers")
-    for at in pages_with(member, value(7)).keys() - needed.keys():
-        overwrite(member, at, bytes(PAGE))
-    member.spawn()
-    assert "the log is damaged, too: it ends at entry" in refusal(member)
 
 
 @pytest.mark.parametrize("steps", range(3))

@@ -22,6 +22,7 @@ _PATTERNS = {
     "database": "snap/kvorum.mdb",
     "index": "snap/index.mdb",
     "manifest": "manifest",
+    "applied": "applied-index",
 }
 
 

@@ -10,7 +10,7 @@ from kvorum.member.backend import Bucket, totals
 
 PAGE_DAMAGE: Final = ("flipped-bit", "zeroed-page", "older-page")
 FILE_DAMAGE: Final = ("missing", "empty", "truncated", "older-file")
-FILES: Final = ("wal", "snap", "database", "index", "manifest")
+FILES: Final = ("wal", "snap", "database", "index", "manifest", "applied")
 TABLES: Final = (*map(str, Bucket), totals.TABLE)
 
 

@@ -92,6 +92,8 @@ class Backend(BackendReader):
 
     The owner can set these hooks:
         pre_commit: called right before a commit takes the pending writes. It can add more.
+        on_write: called with the content of each commit once it is on disk, in the thread that
+        has written it.
         on_commit: called after each commit, when `size` may have changed.
         on_replace: called by `replace` in the same step in which reads start to see the new
         content, so that nothing cached from the old content is used with the new.
@@ -122,6 +124,7 @@ class Backend(BackendReader):
         `Database` explains ``synced``, and the kinds of OpenError that this raises.
         """
         self.pre_commit: Callable[[], None] = _ignore
+        self.on_write: Callable[[Batches], None] = _ignore
         self.on_commit: Callable[[], None] = _ignore
         self.on_replace: Callable[[], None] = _ignore
         self.on_fatal: Callable[[BackendError], None] = _ignore

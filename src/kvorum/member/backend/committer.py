@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -151,7 +153,7 @@ class Committer:
     def _try(self) -> Sizes | BaseException:
         """Write the batches in this thread, and return the result for `_done`."""
         try:
-            return _write(self._source.database, self._batches, self._source.commit_delay)
+            return self._job()()
         except Exception as error:
             return error
 
@@ -207,8 +209,12 @@ class Committer:
         self._started = time.perf_counter()
 
     def _submit(self, worker: Worker[Sizes]) -> None:
-        database, batches, delay = self._source.database, self._batches, self._source.commit_delay
-        worker.submit(lambda: _write(database, batches, delay))
+        worker.submit(self._job())
+
+    def _job(self) -> Callable[[], Sizes]:
+        """Return a function that writes the current batches, in any thread."""
+        source = self._source
+        return partial(_write, source.database, self._batches, source.commit_delay, source.on_write)
 
     def _done(self, result: Sizes | BaseException) -> None:
         """Handle the end of a commit.
@@ -272,7 +278,9 @@ class Committer:
             self._done(self._try())
 
 
-def _write(database: Database, batches: Batches, delay: float) -> Sizes:
+def _write(
+    database: Database, batches: Batches, delay: float, on_write: Callable[[Batches], None]
+) -> Sizes:
     """Write one commit after ``delay`` seconds, which come from failpoints on the event loop.
 
     The failpoints have the same names as in etcd, which starts a transaction as soon as the last
@@ -288,6 +296,7 @@ def _write(database: Database, batches: Batches, delay: float) -> Sizes:
     sizes = database.write(batches)
     if failpoint.active:
         failpoint.hit("afterCommit")
+    on_write(batches)
     return sizes
 
 

@@ -19,12 +19,14 @@ from kvorum.member.membership import ClusterMember, RaftCluster, changes
 from kvorum.member.raft.codec import encode_conf_change
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import NONE, Entry, HardState
+from kvorum.member.server.apply.meta import CONSISTENT_INDEX
 from kvorum.member.server.booted import (
     Booted,
     BootstrappedCluster,
     Directories,
     open_backend,
 )
+from kvorum.member.server.repair.applied_file import AppliedFile
 from kvorum.member.server.repair.force_flag import record_force_flag
 from kvorum.member.server.repair.manifest import Manifest
 from kvorum.member.snap.snapshotter import SnapshotFiles
@@ -40,7 +42,7 @@ def holds_entries(database: Path) -> bool:
         return False
     try:
         check_file(database, records=False)
-        return bool(image_value(database, Bucket.META, b"consistent_index"))
+        return bool(image_value(database, Bucket.META, CONSISTENT_INDEX))
     except CorruptError:
         return True
 
@@ -65,6 +67,7 @@ def begin(
         # complete.
         backend = open_backend(config, loop, places.snap, manifest)
         opened.callback(backend.close)
+        AppliedFile(config.member_dir).path.unlink(missing_ok=True)  # it describes an earlier log
         record_force_flag(config)  # before the log, or the next start would obey the flag
         wal = WAL.create(
             places.wal, metadata.SerializeToString(), unsafe_no_fsync=config.unsafe_no_fsync

@@ -45,6 +45,7 @@ from kvorum.member.server.errors import (
     DamagedDatabase,
     LostLog,
 )
+from kvorum.member.server.repair.applied_file import AppliedFile
 from kvorum.member.server.repair.force_flag import forces_new_cluster, record_force_flag
 from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.server.repair.startup_check import (
@@ -104,7 +105,7 @@ async def restart(
         await _install_received(found)
         cluster = _restore_cluster(config, found)
         applied, term = _read_applied(found)
-        _check_agreement(found, applied)
+        _check_agreement(config, found, applied)
         check_identity(config, cluster)
         remotes: Sequence[ClusterMember] = ()
         # The first entries count only together with the hard state, which is written after them.
@@ -287,7 +288,7 @@ def _restore_cluster(config: ServerConfig, found: _Found) -> RaftCluster:
     return cluster
 
 
-def _check_agreement(found: _Found, applied: Index) -> None:
+def _check_agreement(config: ServerConfig, found: _Found, applied: Index) -> None:
     """Raise BadDataDirectory unless the last applied entry is between the snapshot and the end of
     the log.
 
@@ -303,6 +304,7 @@ def _check_agreement(found: _Found, applied: Index) -> None:
             f"the log ends at entry {last}, but the database contains the result of entry"
             f" {applied}: the log was truncated, or belongs to another database"
         )
+    AppliedFile(config.member_dir).check_log(last)
     # As in etcd, the checksum of a record does not cover its type. An entry that is taken for a
     # hard state has its index as the commit index, and its type as the term.
     entries, state = found.log.entries, found.log.hard_state

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from kvorum.common.config import ServerConfig
 from kvorum.common.directories import fsync_directory
+from kvorum.common.forks import NO_FORK
 from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.backend import FILE_NAME, Backend, BackendError, CorruptError
@@ -21,6 +22,7 @@ from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import NO_INDEX, NO_TERM
 from kvorum.member.server.errors import BadDataDirectory, DamagedDatabase, LostLog
+from kvorum.member.server.repair.applied_file import AppliedFile
 from kvorum.member.server.repair.manifest import Manifest
 from kvorum.member.server.repair.startup_check import check_files, remove_marker
 from kvorum.member.snap.snapshotter import SnapshotFiles
@@ -112,7 +114,8 @@ def _make_directory(directory: Path) -> None:
     try:
         for path in reversed(missing):
             path.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
-            with suppress(PermissionError):  # a parent may be accessible, but not readable
+            # A parent may be accessible, but not readable. A forked child would keep it open.
+            with suppress(PermissionError), NO_FORK:
                 fsync_directory(path.parent)
         if not directory.is_dir():
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
@@ -132,7 +135,7 @@ def open_backend(
     # Before anything is read, because LMDB may crash the process at a damaged page.
     check_files(path, manifest)
     try:
-        return Backend(
+        backend = Backend(
             path,
             loop=loop,
             batch_interval=config.backend_batch_interval,
@@ -145,6 +148,8 @@ def open_backend(
         if isinstance(error, CorruptError):
             raise DamagedDatabase(str(error)) from error
         raise
+    backend.on_write = AppliedFile(config.member_dir).record
+    return backend
 
 
 def log_is_missing(database: Path, wal: Path) -> LostLog:

@@ -57,6 +57,10 @@ class LostLog(BadDataDirectory):
     """Raised when the log lacks entries that this member has acknowledged."""
 
 
+class RolledBackLog(LostLog):
+    """Raised when only the `AppliedFile` shows that the log has lost its end."""
+
+
 LOST_LOG: Final = (
     CorruptLog,
     BrokenSequence,

@@ -4,11 +4,14 @@ configuration, and the storage version. The keys and values are the same as in e
 from __future__ import annotations
 
 import json
-from typing import Protocol
+from typing import Final, Protocol
 
 from kvorum.common.jsontext import parse_json
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.raft.types import ConfState
+
+CONSISTENT_INDEX: Final = b"consistent_index"
+"""The key of the last applied entry's index."""
 
 
 class MetaBackend(Protocol):
@@ -20,7 +23,7 @@ class MetaBackend(Protocol):
 def read_applied(backend: MetaBackend) -> tuple[Index, Term]:
     """Return the index and term of the last entry whose result is in the backend, or 0 and 0 in a
     new one."""
-    index = backend.get("meta", b"consistent_index") or b""
+    index = backend.get("meta", CONSISTENT_INDEX) or b""
     term = backend.get("meta", b"term") or b""
     # A missing value becomes 0.
     return Index(int.from_bytes(index, "big")), Term(int.from_bytes(term, "big"))
@@ -31,7 +34,7 @@ def write_applied(backend: MetaBackend, index: Index, term: Term) -> None:
     result."""
     assert index > 0, index
     assert index >= (before := read_applied(backend)[0]), (index, before)
-    backend.put("meta", b"consistent_index", index.to_bytes(8, "big"))
+    backend.put("meta", CONSISTENT_INDEX, index.to_bytes(8, "big"))
     # As in etcd. A database without a term is considered older than 3.5
     # (`cluster.storage_version`).
     if term > 0:

@@ -19,7 +19,8 @@ damage                   found by                    repair
 single records           any read, `scrubber`        `records` fetches them while the member runs
 the rest of a database   `startup_check`,            `replace_db` at the next start, with the help
                          `scrubber`, `comparison`    of another member's `serve_db`
-the log                  reading it, `log_loss`      `rejoin` at the next start, under a new ID
+the log                  reading it, `log_loss`,     `rejoin` at the next start, under a new ID
+                         `applied_file`
 =======================  ==========================  ==============================================
 
 A running member never replaces a file. It records what it has found in the `manifest` and stops.

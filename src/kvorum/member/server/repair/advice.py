@@ -10,6 +10,7 @@ from shlex import join, quote
 from kvorum.common.config import ServerConfig
 from kvorum.member.backend import FILE_NAME
 from kvorum.member.membership import ClusterMember
+from kvorum.member.server.repair.applied_file import AppliedFile
 from kvorum.member.server.repair.rejoin import ClusterView
 from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX, REJOIN_REQUEST
 from kvorum.member.wal.names import FORMER_LOG_PREFIX, exists
@@ -22,6 +23,8 @@ class Remains(Enum):
     """The database is intact, but the log is not."""
     OLD_DATABASE = auto()
     """The database is intact, but older than the member's last writes, and the log is damaged."""
+    OLD_LOG = auto()
+    """The log is intact, but older than the member's last writes, and the database lacks them."""
     UNTRUSTED_DATABASE = auto()
     """The database may have wrong records, and the log is damaged."""
     MOST_RECORDS = auto()
@@ -121,6 +124,12 @@ def accept_loss(config: ServerConfig, remains: Remains, *, has_peers: bool = Fal
     )
     if remains is Remains.NOTHING:
         return f"To continue, {restore}"
+    if remains is Remains.OLD_LOG:
+        command = join(["rm", str(AppliedFile(config.member_dir).path)])
+        return (
+            "The writes after the end of the log are lost. To accept that, run"
+            f" `{command}`, then start this member again. Otherwise, {restore}"
+        )
     if remains is Remains.OLD_DATABASE:
         return (
             "The database is an earlier version, and every write since then is lost. To accept"

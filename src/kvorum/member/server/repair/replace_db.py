@@ -32,7 +32,9 @@ from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.peer.http_connection import HttpConnection, request_head
 from kvorum.member.raft.codec import decode_snapshot
 from kvorum.member.raft.types import NONE, HardState, Snapshot, SnapshotMetadata
+from kvorum.member.server.apply.meta import CONSISTENT_INDEX
 from kvorum.member.server.errors import BadDataDirectory, LostLog
+from kvorum.member.server.repair.applied_file import AppliedFile
 from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.server.repair.peer_requests import NOT_KVORUM, PeerClient
 from kvorum.member.server.repair.records import MAX_BATCH, request_records
@@ -69,6 +71,7 @@ class DatabaseReplacer:
 
     def __init__(self, config: ServerConfig, manifest: Manifest) -> None:
         self._manifest = manifest
+        self._applied_file = AppliedFile(config.member_dir)
         self._database = Path(config.snap_dir) / FILE_NAME
         self._quarantined = self._database.with_name(FILE_NAME + QUARANTINE_SUFFIX)
         self._snapshots = SnapshotFiles(Path(config.snap_dir))
@@ -82,11 +85,11 @@ class DatabaseReplacer:
         self._wal.close()
 
     def check_log(self) -> None:
-        """Raise LostLog if the damaged database shows that the log has lost its end. A new database
-        would hide that."""
-        last, applied = self._start.index + len(self._log.entries), _applied_index(self._database)
+        """Raise LostLog if the log has lost its end. A new database would hide that."""
+        last, applied = self._start.index + len(self._log.entries), applied_index(self._database)
         if applied > last:
             raise LostLog(f"it ends at entry {last}, but entry {applied} was applied")
+        self._applied_file.check_log(last)
 
     def removed_members(self) -> set[MemberID]:
         """Return the members that were removed according to the log and its snapshot."""
@@ -208,15 +211,16 @@ def is_older_than_snapshot(database: Path) -> bool:
         snapshot = SnapshotFiles(database.parent).load_newest()
     except SnapError:
         return False
-    return _applied_index(database) < snapshot.metadata.index
+    return applied_index(database) < snapshot.metadata.index
 
 
-def _applied_index(database: Path) -> int:
+def applied_index(database: Path) -> int:
     """Return the consistent index of a damaged database, or 0 if it cannot be read."""
-    key = b"consistent_index"
     with suppress(CorruptError, OSError):
-        stored = pages.SUPPORTED and pages.small_value(database, Bucket.META.encode(), key)
-        if stored and is_sound(key, stored):
+        stored = pages.SUPPORTED and pages.small_value(
+            database, Bucket.META.encode(), CONSISTENT_INDEX
+        )
+        if stored and is_sound(CONSISTENT_INDEX, stored):
             return int.from_bytes(stored[:-SIZE], "big")
     return 0
 

@@ -29,7 +29,13 @@ from kvorum.member.backend import FILE_NAME, CorruptError
 from kvorum.member.backend.check import CorruptRecords, check_file
 from kvorum.member.membership import ClusterMember, quorum
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.errors import LOST_LOG, DamagedDatabase, LostLog, SuspectDatabase
+from kvorum.member.server.errors import (
+    LOST_LOG,
+    DamagedDatabase,
+    LostLog,
+    RolledBackLog,
+    SuspectDatabase,
+)
 from kvorum.member.server.repair import advice, rejoin
 from kvorum.member.server.repair.force_flag import forces_new_cluster
 from kvorum.member.server.repair.manifest import Fault, Manifest
@@ -38,6 +44,7 @@ from kvorum.member.server.repair.replace_db import (
     DAMAGED_TOO,
     DatabaseReplacer,
     NoDatabase,
+    applied_index,
     is_older_than_snapshot,
 )
 from kvorum.member.server.repair.startup_check import REJOIN_REQUEST
@@ -107,7 +114,8 @@ class _Repair:
                     if await self._replace_database(replacer):
                         return self.config
             except LOST_LOG as error:
-                self.damage = LostLog(f"{self.damage}; the log is damaged, too: {error}")
+                kind = RolledBackLog if isinstance(error, RolledBackLog) else LostLog
+                self.damage = kind(f"{self.damage}; the log is damaged, too: {error}")
         if self._successor() is None and not isinstance(self.damage, DamagedDatabase):
             await self._replace_member()
         if (view := self._successor()) is None:
@@ -273,6 +281,13 @@ class _Repair:
 
     def _assess_database(self) -> advice.Remains:
         database = Path(self.config.snap_dir) / FILE_NAME
+        is_rolled_back = isinstance(self.damage, RolledBackLog)
+        if is_rolled_back:
+            has_content = applied_index(database) > 0
+            if not self._urls and (has_content or self.manifest.facts.log_is_complete):
+                return advice.Remains.OLD_LOG
+            if not has_content:
+                return advice.Remains.NOTHING
         try:
             check_file(database, records=True)
         except CorruptError as error:
@@ -288,6 +303,6 @@ class _Repair:
         if fault in (Fault.SUSPECT, Fault.DIVERGED):
             return advice.Remains.UNTRUSTED_DATABASE
         # If the log was rolled back, the database was, too, or the start would have noticed.
-        if fault == Fault.LOG_LOST or is_older_than_snapshot(database):
+        if is_rolled_back or fault == Fault.LOG_LOST or is_older_than_snapshot(database):
             return advice.Remains.OLD_DATABASE
         return advice.Remains.DATABASE

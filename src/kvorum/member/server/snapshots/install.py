@@ -33,6 +33,7 @@ from kvorum.member.backend import FILE_NAME, Backend, Bucket, CorruptError
 from kvorum.member.backend.check import check_file
 from kvorum.member.backend.image import image_value, is_image
 from kvorum.member.raft.types import Snapshot
+from kvorum.member.server.apply.meta import CONSISTENT_INDEX
 from kvorum.member.server.snapshots.goimport import made_usable
 from kvorum.member.snap.errors import SnapError
 from kvorum.member.snap.snapshotter import SnapshotFiles
@@ -209,7 +210,7 @@ def _check(database: Path, target: Path, index: Index) -> None:
 
 def _index_of(database: Path) -> Index:
     """Return the index of the last entry whose result is in the database."""
-    key = b"consistent_index"
+    key = CONSISTENT_INDEX
     if is_image(database):
         value = image_value(database, Bucket.META, key)
     else:

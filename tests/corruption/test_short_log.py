@@ -1,0 +1,101 @@
+"""A single member whose log was rolled back must say so, whatever has happened to its database."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from corruption.clusters import (
+    PAGE,
+    agree,
+    call,
+    filled_cluster,
+    overwrite,
+    pages_with,
+    refusal,
+    run_advice,
+    value,
+)
+from support.member import Member, MemberFactory
+from support.rpc import PUT, RANGE
+
+from kvorum.member.backend import Bucket
+from kvorum.member.server.apply.meta import CONSISTENT_INDEX
+from kvorum.member.server.repair.applied_file import AppliedFile
+from kvorum.member.server.repair.manifest import Manifest
+
+
+def zero_pages(member: Member, text: bytes) -> None:
+    for at in pages_with(member, text):
+        overwrite(member, at, bytes(PAGE))
+
+
+DAMAGE: dict[str, Callable[[Member, bytes], object]] = {
+    "missing": lambda member, _: member.database().unlink(),
+    "empty": lambda member, _: os.truncate(member.database(), 0),
+    "older": lambda member, older: member.database().write_bytes(older),
+    "no meta pages": lambda member, _: overwrite(member, 0, bytes(2 * PAGE)),
+    "no applied index": lambda member, _: zero_pages(member, CONSISTENT_INDEX),
+}
+"""What can happen to a database, given an older copy of it."""
+
+
+def roll_back_log(member: Member) -> bytes:
+    """Make a member's log forget the key ``late``. Return the database from before that write."""
+    filled_cluster([member])
+    member.stop()
+    [log] = member.wal_files()
+    older_log, older_database = log.read_bytes(), member.database().read_bytes()
+    call(member.start(), PUT, key=b"late")
+    member.stop()
+    log.write_bytes(older_log)
+    (member.database().parent / "index.mdb").unlink(missing_ok=True)
+    return older_database
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+def test_the_loss_is_reported_although_the_database_cannot_show_it(
+    members: MemberFactory, kvorum: Path, damage: str
+) -> None:
+    member = members(kvorum)
+    DAMAGE[damage](member, roll_back_log(member))
+    for _ in range(2):  # a refused start must not destroy the evidence
+        member.spawn()
+        explanation = refusal(member)
+        assert "The writes after the end of the log are lost" in explanation
+    run_advice(explanation)
+    agree([member.start()])
+    assert not call(member, RANGE, key=b"late").kvs
+
+
+def test_a_rebuild_does_not_hide_a_short_log(members: MemberFactory, kvorum: Path) -> None:
+    member = members(kvorum)
+    roll_back_log(member)
+    zero_pages(member, value(7))
+    member.spawn()
+    assert "the log is damaged, too" in refusal(member)
+
+
+def test_an_incomplete_log_is_not_suggested(members: MemberFactory, kvorum: Path) -> None:
+    member = members(kvorum)
+    roll_back_log(member)
+    Manifest(member.data_dir / "member").update(log_is_complete=False)
+    os.truncate(member.database(), 0)
+    member.spawn()
+    assert "To continue, restore a backup" in refusal(member)
+
+
+def test_a_damaged_file_accuses_no_log(tmp_path: Path) -> None:
+    file = AppliedFile(str(tmp_path))
+    file.record([(Bucket.META, {CONSISTENT_INDEX: (1234).to_bytes(8, "big")})])
+    intact = file.path.read_bytes()
+    assert file.read() == 1234
+    for at in range(len(intact)):
+        flipped = (
+            intact[:at] + bytes([intact[at] ^ 1 << bit]) + intact[at + 1 :] for bit in range(8)
+        )
+        for content in (intact[:at], *flipped):
+            file.path.write_bytes(content)
+            assert file.read() == 0
