@@ -22,6 +22,7 @@ from typing import Final
 
 from kvorum.common.config import ServerConfig
 from kvorum.common.directories import fsync_directory
+from kvorum.common.forks import NO_FORK
 from kvorum.common.log import get_logger
 from kvorum.member.backend import (
     FILE_NAME,
@@ -187,7 +188,8 @@ def check_restore_is_finished(config: ServerConfig) -> None:
     or is still running. A new, empty member would make the data look lost."""
     data_dir = Path(config.data_dir)
     try:
-        names = os.listdir(data_dir)
+        with NO_FORK:  # a child only gives up what is inside the member's directory
+            names = os.listdir(data_dir)
     except OSError:
         return  # the start creates the directory, or reports why it cannot
     if "member" in names or REJOIN_REQUEST in names:
