@@ -140,20 +140,26 @@ def execute_range(store: Store, request: pb.RangeRequest) -> tuple[bytes, Revisi
             exists.
         LargeRead: the range is too large to read at once, and must be read in steps (`walk`).
     """
-    key, end, limit, rev = request.key, request.range_end, request.limit, request.revision
+    key, end, rev = request.key, request.range_end, request.revision
     # The index knows the count, so no record is read.
     if request.count_only:
         found = store.count(key, end, rev)
         return int64_field(4, found.count), store.rev
+    keys_only, has_filters = request.keys_only, has_revision_filters(request)
+    if not (end or keys_only or has_filters):
+        # A single key has no order or limit, and reading each field takes 1% of such a request.
+        found = store.range_kvs(key, end, limit=0, rev=rev)
+        return encode_kvs(found.kvs) + int64_field(4, found.count), store.rev
     # Fetch one key more than the limit, to find out whether there are more.
+    limit = request.limit
     fetch = limit + 1 if 0 < limit < _NO_LIMIT else 0
-    if not has_default_order(request) or has_revision_filters(request):
+    if has_filters or not has_default_order(request):
         if not (fetch and _is_quick(request, store.rev)):
             return _at_once(store, request)
         found = store.last(key, end, fetch)
     else:
         found = store.range_kvs(key, end, limit=fetch, rev=rev)
-    kvs = list(map(without_value, found.kvs)) if request.keys_only else found.kvs
+    kvs = list(map(without_value, found.kvs)) if keys_only else found.kvs
     more = b""
     if 0 < limit < len(kvs):
         kvs = kvs[:limit]
