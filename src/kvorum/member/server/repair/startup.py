@@ -114,8 +114,8 @@ class _Repair:
                     if await self._replace_database(replacer):
                         return self.config
             except LOST_LOG as error:
-                kind = RolledBackLog if isinstance(error, RolledBackLog) else LostLog
-                self.damage = kind(f"{self.damage}; the log is damaged, too: {error}")
+                lost = RolledBackLog if isinstance(error, RolledBackLog) else LostLog
+                self.damage = lost(f"{self.damage}; the log is damaged, too: {error}")
         if self._successor() is None and not isinstance(self.damage, DamagedDatabase):
             await self._replace_member()
         if (view := self._successor()) is None:
