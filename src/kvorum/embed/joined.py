@@ -28,7 +28,14 @@ from kvorum.client.arguments import seconds, text
 from kvorum.client.errors import Refused, Unavailable
 from kvorum.client.settings import parse_endpoint
 from kvorum.common.process import has_interpreter
-from kvorum.embed.orders import STARTING, STOP_SECONDS, JoinOrders, connect_to_member, read_lines
+from kvorum.embed.orders import (
+    STARTING,
+    STOP_SECONDS,
+    JoinOrders,
+    connect_to_member,
+    pid_namespace,
+    read_lines,
+)
 
 if TYPE_CHECKING:
     from kvorum.client import AsyncClient, Client
@@ -221,7 +228,7 @@ class _Keeper:
         self._is_started = False
         self._connection: socket.socket | None = None
         self._process: int | None = None
-        """The ID of the member's process, while this program is connected to it."""
+        """The ID of the member's process, while this program is connected to it and can see it."""
         self._may_kill_at = math.inf
         """When that process must have reacted to `leave`, on the monotonic clock."""
         self._may_restart = False
@@ -349,7 +356,8 @@ class _Keeper:
         elif kind == "stopping":
             self._may_kill_at = 0.0
         elif kind == "process":
-            self._process = value
+            pid, namespace = value
+            self._process = pid if namespace == pid_namespace() else None
         elif kind == "cluster" and self._orders.cluster not in ("", value):
             self._give_up("this program's cluster was replaced by a new one: restart the program")
         elif kind == "cluster":

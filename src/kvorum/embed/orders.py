@@ -42,6 +42,15 @@ class JoinOrders(NamedTuple):
         return f"<JoinOrders for {self.data_dir}>"
 
 
+def pid_namespace() -> str:
+    """Return the name of the namespace in which this process's ID is valid; empty if the system has
+    none. Containers can share a data directory, but not their process IDs."""
+    try:
+        return os.readlink("/proc/self/ns/pid")
+    except OSError:
+        return ""
+
+
 @contextmanager
 def socket_path(data_dir: str) -> Iterator[str]:
     """Provide a path for the directory's `SOCKET`. Such paths are limited to about 100 bytes, which

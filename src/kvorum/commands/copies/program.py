@@ -21,7 +21,7 @@ from select import POLLOUT, poll
 from typing import Final, NoReturn
 
 from kvorum.commands.up.errors import Trouble
-from kvorum.embed.orders import STOP_SECONDS, JoinOrders, read_lines, socket_path
+from kvorum.embed.orders import STOP_SECONDS, JoinOrders, pid_namespace, read_lines, socket_path
 
 _LOOK_SECONDS: Final = 0.05
 """The interval between two checks of whether a handover has finished."""
@@ -55,7 +55,7 @@ class Programs:
         """Removes the Unix socket."""
         self._last: dict[str, object] = {}
         self._waits_since = 0.0
-        self.report("process", os.getpid())
+        self.report("process", [os.getpid(), pid_namespace()])
         _in_thread(self._follow, first, lines)
 
     @property
