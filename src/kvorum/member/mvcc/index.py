@@ -295,7 +295,7 @@ class LayeredIndex:
             if layer.names:
                 names = layer.names.keys(start, end, False, end is not None)
                 runs.append(list(names[-size:] if back else islice(names, size)))
-        keys, rest = _merged([run for run in runs if run], size, back)
+        keys, rest = _merged(runs, size, back)
         found: list[KeyIndex | None] = []
         if stored and len(keys) == len(runs[0]) and keys == runs[0]:
             found = stored[0][1]  # type: ignore[assignment] # more than it may hold
@@ -571,17 +571,19 @@ def _merged(runs: list[list[bytes]], size: int, back: bool) -> tuple[list[bytes]
     A list of `size` keys may be incomplete, so nothing is known beyond its last key (with `back`:
     its first key).
     """
-    if not runs:
-        return [], None
     full = [run for run in runs if len(run) >= size]
-    keys = runs[0] if len(runs) == 1 else sorted(set().union(*runs))
-    if not full:
-        return keys, None
-    if back:
-        floor = max([run[0] for run in full])
-        return keys[bisect_left(keys, floor) :], floor
-    cap = min([run[-1] for run in full])
-    return keys[: bisect_right(keys, cap)], cap + b"\0"
+    rest: bytes | None = None
+    if full and back:
+        rest = floor = max([run[0] for run in full])
+        runs = [run[bisect_left(run, floor) :] for run in runs]
+    elif full:
+        cap = min([run[-1] for run in full])
+        runs, rest = [run[: bisect_right(run, cap)] for run in runs], cap + b"\0"
+    runs = [run for run in runs if run]
+    if len(runs) == 1:
+        return runs[0], rest
+    # Python sorts ascending runs in linear time, which a set would have shuffled.
+    return list(dict.fromkeys(sorted(chain.from_iterable(runs)))), rest
 
 
 def _all_as_of(entries: list[KeyIndex], bound: bytes, older: FindOlder) -> list[RevKey]:
