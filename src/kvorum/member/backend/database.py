@@ -13,6 +13,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
@@ -41,6 +42,8 @@ MIN_MAP_SIZE: Final = 256 << 20
 """The smallest map to try if the process has only limited address space."""
 MAX_READERS: Final = 1024
 """The maximum number of open read transactions, including those of other processes."""
+RECORDS_PER_STEP: Final = 1000
+"""How many checksums a commit computes at once. The event loop cannot run during that time."""
 LOCK_SUFFIX: Final = "-lock"
 """The suffix that LMDB adds to the name of the database to name its lock file."""
 ENVIRONMENTS: Final = threading.Lock()
@@ -230,7 +233,7 @@ class Database:
             added: Counter[Bucket] = Counter()
             for bucket, items in batches:
                 if bucket is Bucket.KEY:
-                    put_items(txn, self.dbs[bucket], with_sums(dict(items)), ascending=True)
+                    self._put_records(txn, dict(items))
                 else:
                     added[bucket] += self._change_rows(txn, bucket, dict(items))
             totals.update(txn, self.totals_db, self.dbs, added)
@@ -245,7 +248,12 @@ class Database:
             puts = {key: value for key, value in changes.items() if value is not None}
             for key in sorted(changes.keys() - puts.keys()):
                 txn.delete(key, db=db)
-        put_items(txn, db, with_sums(puts), ascending=True)
+        self._put_records(txn, puts)
+
+    def _put_records(self, txn: lmdb.Transaction[bytes], records: Mapping[bytes, bytes]) -> None:
+        rows = with_sums(records)
+        while some := list(islice(rows, RECORDS_PER_STEP)):
+            put_items(txn, self.dbs[Bucket.KEY], some, ascending=True)
 
     def _change_rows(
         self, txn: lmdb.Transaction[bytes], bucket: Bucket, changes: BucketWrites
@@ -255,7 +263,8 @@ class Database:
         added = -sum(totals.checksum_of(txn.get(stored_key(key), None, db)) for key in changes)
         for key in sorted(key for key, value in changes.items() if value is None):
             txn.delete(stored_key(key), db=db)
-        rows = with_sums(dict(stored_item(k, v) for k, v in changes.items() if v is not None))
+        puts = dict(stored_item(k, v) for k, v in changes.items() if v is not None)
+        rows = list(with_sums(puts))
         put_items(txn, db, rows, ascending=False)
         return added + sum(totals.checksum_of(stored) for _, stored in rows)
 

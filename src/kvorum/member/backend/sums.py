@@ -26,13 +26,13 @@ OnCorruptRow = Callable[[bytes], BackendError]
 """Returns the error to raise for the key of a row with a wrong checksum."""
 
 
-def with_sums(rows: Mapping[bytes, bytes]) -> list[Item]:
-    """Return some rows as they are stored."""
+def with_sums(rows: Mapping[bytes, bytes]) -> Iterator[Item]:
+    """Iterate over some rows as they are stored."""
     # Every write passes through here, so each step is a loop in C.
     data = rows.values()
     sums = map(_pack, map(value, map(add, rows, data)))
     stored: Any = zip(rows, map(add, data, sums), strict=True)  # mypyc would unpack a typed one
-    return list(stored)
+    return stored  # type: ignore[no-any-return]
 
 
 def is_sound(key: bytes, stored: bytes) -> bool:
