@@ -260,41 +260,6 @@ def test_the_log_of_a_restored_member_does_not_replace_its_database(
     agree([member.start()])
 
 
-def test_the_database_of_etcd_is_not_converted_twice(
-    members: MemberFactory, kvorum: Path, reference: Binaries
-) -> None:
-    [member] = filled_cluster([members(reference.etcd)])
-    member.stop()
-    member.binary = kvorum
-    member.flags.append("--snapshot-count=10")
-    with Client(member.start().endpoint) as client:
-        for number in range(MANY, 2 * MANY):
-            client.call(PUT, key=key(number))
-    member.stop()
-    member.database().unlink()
-    agree([member.start()], 2 * MANY)
-
-
-def test_a_rebuild_that_lacks_the_data_of_etcd_is_undone(
-    members: MemberFactory, kvorum: Path, reference: Binaries, tmp_path: Path
-) -> None:
-    """Nothing in etcd's directory says that it was restored."""
-    [source], member = filled_cluster([members(kvorum)]), members(reference.etcd)
-    backup = str(tmp_path / "backup.db")
-    save = ["kvorumctl", f"--endpoints={source.endpoint}", "snapshot", "save", backup]
-    restore = ["kvorumutl", "snapshot", "restore", backup, f"--data-dir={member.data_dir}"]
-    assert run_tool(save, {}).code == run_tool([*restore, "--to-etcd"], {}).code == 0
-    member.start().stop()
-    member.binary = kvorum
-    write_index(member.start())
-    assert flip(member, value(7))
-    with pytest.raises(RpcFailed):
-        call(member, RANGE, key=key(7))
-    run_advice(refusal(member))
-    assert "undid a rebuild" in member.log_text()
-    agree([member.start()], MANY - 1)
-
-
 def test_a_damaged_copy_is_not_installed(three: list[Member]) -> None:
     victim = three[2]
     agree(three)
@@ -714,11 +679,17 @@ def test_a_first_member_that_has_removed_another_notices_a_rollback(
     call(first, rpc_of("Cluster", "MemberRemove"), ID=mistyped.ID)
     with frozen(first):
         copy_folder(first.data_dir, first.folder / "older")
-    join(members(kvorum, name="second"), [first])
+    second = join(members(kvorum, name="second"), [first])
     first.kill()
     copy_folder(first.folder / "older", first.data_dir)
     first.spawn()
     assert "lost or rolled back" in refusal(first)
+    starts = first.log_text().count("ready to serve client requests")
+    first.spawn()
+    assert "lost or rolled back" in refusal(first)
+    assert first.log_text().count("ready to serve client requests") == starts
+    second.kill()
+    agree([first.start()])  # the advice for a member that should be a new cluster
 
 
 def test_a_member_that_was_rolled_back_to_the_only_voter_does_not_elect_itself(

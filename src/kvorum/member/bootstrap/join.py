@@ -21,6 +21,7 @@ from kvorum.member.membership.version import LOWEST, OWN, Version, parse_version
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.booted import BootstrappedCluster
 from kvorum.member.server.errors import TOO_MANY_LEARNERS, BadInitialCluster, CannotJoin, LostLog
+from kvorum.member.server.repair.startup_check import is_rejoining
 
 MEMBERS_TIMEOUT: Final = 10.0
 """Timeout in seconds for each request for the member list."""
@@ -51,7 +52,11 @@ async def join(
         raise LostLog(f"member {local:x} has run before, but its data directory is empty")
     # The operator has added this member before starting it, so it is on the list.
     others = [member for member in running.members if member.id != local]
-    if not await _is_compatible(running, others, PeerQueries(http, config.request_timeout)):
+    queries = PeerQueries(http, config.request_timeout)
+    # A downgrade keeps new members of this release out, but not one that is being repaired.
+    is_new = not is_rejoining(config)
+    downgrading = is_new and _has_quorum(running, others) and await queries.is_downgrading(others)
+    if not await _is_compatible(others, queries, *_allowed(downgrading)):
         raise CannotJoin("incompatible with current running cluster")
     # Otherwise, this member would refuse the entry that added the last learner, and its member list
     # would differ from that of the others.
@@ -130,13 +135,12 @@ async def _match(
 
 
 async def _is_compatible(
-    running: RunningCluster, others: list[ClusterMember], queries: PeerQueries
+    others: list[ClusterMember], queries: PeerQueries, low: Version, high: Version
 ) -> bool:
-    """Whether this member supports the cluster version that the others report. Some of them may be
+    """Whether the cluster version that the others report is between these two. Some of them may be
     down, but at least one must respond."""
     # All are queried at the same time, because each one that is down would cost a whole timeout.
     versions = await asyncio.gather(*map(queries.version, others))
-    low, high = _allowed(_has_quorum(running, others) and await queries.is_downgrading(others))
     agrees = False
     for member, text in zip(others, versions, strict=True):
         version = parse_version(text) if text is not None else None

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Final
+from zlib import crc32
 
 from kvorum.common.types import RevKey
 from kvorum.member.backend.reading import BackendReader
-from kvorum.member.mvcc.index import Mismatch
+from kvorum.member.mvcc.index import TO_THE_END, Mismatch
 from kvorum.member.mvcc.kv import key_of, lease_of
 from kvorum.member.mvcc.reading import StoreReader
 from kvorum.member.mvcc.revision import follows, main_of
@@ -30,6 +31,18 @@ def damaged_records(reader: BackendReader) -> Iterator[list[bytes]]:
 def damaged_revisions(reader: BackendReader) -> list[bytes]:
     """Return all results of `damaged_records` at once."""
     return [rev for revisions in damaged_records(reader) for rev in revisions]
+
+
+def content_checksum(store: StoreReader) -> int:
+    """Return a checksum of all records that a client can read, at any revision. It does not depend
+    on how far a compaction has come. This blocks. Raises CorruptError, CorruptRecord."""
+    oldest, checksum = max(store.compact_rev, 1), 0
+    for revs in store.slices(b"\0", TO_THE_END, oldest, STEP_ROWS):
+        for rev in revs:
+            checksum = crc32(store.reader.load_revisions([rev])[0], checksum)
+    for _, _, record, _ in store.history(oldest + 1, store.rev):
+        checksum = crc32(record, checksum)
+    return checksum
 
 
 def _committed_revisions(reader: BackendReader) -> Iterator[list[bytes]]:

@@ -58,12 +58,16 @@ class Facts(NamedTuple):
     log_is_complete: bool = False
     """Whether the database contains nothing but the results of this log's entries."""
     baseline: list[int] | None = None
-    """For a directory that was taken over from etcd: the index, revision and table digest at that
-    time. Nobody recorded how etcd's database came to be, so a rebuild must reproduce these."""
+    """For a directory that was taken over from etcd: the index, revision, table digest and
+    checksum of the records at that time. Nobody recorded how etcd's database came to be, so a
+    rebuild must reproduce these."""
     is_copy: bool = False
     """Set when the data was copied from one member, until all voters have confirmed it."""
     was_forced: bool = False
     """Whether the member has ever left other members behind with ``--force-new-cluster``."""
+    former_peer: str = ""
+    """The URL of a member that has shown that this one, which is alone, has forgotten the
+    others."""
     is_rebuilding: bool = False
     """Set until a rebuild from the log has finished. The database is incomplete until then."""
     disputed_with: list[int] | None = None

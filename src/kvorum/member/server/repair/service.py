@@ -19,6 +19,7 @@ from kvorum.common.types import Index, MemberID
 from kvorum.member.alarm import AlarmStore
 from kvorum.member.backend import BackendError, CorruptError, CorruptRecord
 from kvorum.member.membership import ClusterMember, RaftCluster
+from kvorum.member.mvcc.integrity import content_checksum
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.cluster.corruption import WHOLE_CLUSTER
 from kvorum.member.server.cluster.host import PeerHost
@@ -173,6 +174,7 @@ class RepairService:
     async def check_log(self) -> None:
         """Ask the other members whether this one has forgotten anything, or is already running.
         Call this before it takes part. Raises LostLog, BadDataDirectory."""
+        await self._check_former_peer()
         own = self.cluster.members.get(self.cluster.local)
         # Unrelated single members with the default settings have the same ID and peer URL.
         if own is not None and self._witnesses():
@@ -262,23 +264,40 @@ class RepairService:
             self._spawn(self._check_founder(urls[0]))
 
     def _is_lone_founder(self) -> bool:
+        return self._may_be_founder() and list(self.cluster.members) == [self.cluster.local]
+
+    def _may_be_founder(self) -> bool:
         """After a restore or --force-new-cluster, the former members may still be running."""
-        facts = self.manifest.facts
-        is_original = facts.log_is_complete and not facts.was_forced
-        return is_original and list(self.cluster.members) == [self.cluster.local]
+        return self.manifest.facts.log_is_complete and not self.manifest.facts.was_forced
 
     async def _check_founder(self, url: str) -> None:
         """The flags of a cluster's first member name nobody else. So without its directory, it
         creates the same cluster again, and only learns of the others when they connect. It may have
         acknowledged writes by then, so only an operator can discard them."""
         with suppress(errors.EtcdError, RequestFailed):
-            view = await rejoin.view_cluster(self.config, self.peers.http, url)
+            has_peers = await self._lists_several_members(url)
             await until_fresh(self.reads)
-            members = view.members if view and view.cluster_id == self.cluster.id else []
-            if len(members) > 1 and self._is_lone_founder():
+            if has_peers and self._is_lone_founder():
+                with suppress(OSError):  # the member must stop in any case
+                    self.manifest.update(former_peer=url)
                 raise BadDataDirectory(advice.rejoin_as_founder(self.config, url))
         await asyncio.sleep(WITNESS_INTERVAL_SECONDS)
         self._is_checking_founder = False
+
+    async def _check_former_peer(self) -> None:
+        """Repeat the refusal of `_check_founder` before anything is served. Otherwise, each restart
+        by a supervisor would serve old data until the other member connects again."""
+        url = self.manifest.facts.former_peer
+        if not url:
+            return
+        if self._may_be_founder() and await self._lists_several_members(url):
+            raise BadDataDirectory(advice.rejoin_as_founder(self.config, url))
+        self.manifest.update(former_peer="")
+
+    async def _lists_several_members(self, url: str) -> bool:
+        """Whether the member at ``url`` is in a cluster with this one's ID, and is not alone."""
+        view = await rejoin.view_cluster(self.config, self.peers.http, url)
+        return view is not None and view.cluster_id == self.cluster.id and len(view.members) > 1
 
     # The manifest
 
@@ -300,8 +319,9 @@ class RepairService:
             lg.warn("cannot record the member list in the manifest", error=error)
 
     def _can_rebuild(self) -> bool:
-        if not self.manifest.facts.log_is_complete:
-            return False
+        return self.manifest.facts.log_is_complete and self._has_first_segment()
+
+    def _has_first_segment(self) -> bool:
         return list_segments(Path(self.config.wal_path))[0].sequence == 0
 
     async def _finish_rebuild(self, commit: Index) -> None:
@@ -316,15 +336,19 @@ class RepairService:
         now = self.checkpoints.latest
         # Without an index, there is no point at which a rebuild could be checked.
         is_checkable = now.applied > 0 or now.revision == 1
-        baseline = [now.applied, now.revision, now.tables]
-        self.manifest.update(log_is_complete=is_checkable, baseline=baseline)
+        self.manifest.update(log_is_complete=is_checkable, baseline=self._state_at(now))
+
+    def _state_at(self, latest: Checkpoint) -> list[int]:
+        # A purged log allows no rebuild, so a large database need not be read.
+        records = content_checksum(self.store) if self._has_first_segment() else 0
+        return [latest.applied, latest.revision, latest.tables, records]
 
     def _check_baseline(self, checkpoint: Checkpoint) -> None:
         """Check a database that is being rebuilt against `Facts.baseline`."""
         baseline = self.manifest.facts.baseline
         if baseline is not None and checkpoint.applied < baseline[0]:
             return
-        if baseline in (None, [checkpoint.applied, checkpoint.revision, checkpoint.tables]):
+        if baseline is None or baseline == self._state_at(checkpoint):
             self.checkpoints.on_checkpoint = None
         else:
             why = "the log does not contain all data that the member had when it ran etcd"

@@ -228,6 +228,11 @@ def check_log_is_not_lost(manifest: Manifest) -> None:
         raise LostLog("the log has lost votes or entries that other members had received")
 
 
+def is_rejoining(config: ServerConfig) -> bool:
+    """Whether there is a `REJOIN_REQUEST`."""
+    return Path(config.data_dir, REJOIN_REQUEST).exists()
+
+
 def _is_joining(config: ServerConfig, others: list[str]) -> bool:
     """Whether the old log was set aside, and the settings are those for joining ``others``."""
     has_log = exists(Path(config.wal_path))
