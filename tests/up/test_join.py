@@ -108,6 +108,42 @@ def test_a_spare_replaces_a_killed_copy(writer: MakeWriter) -> None:
     assert not any(violations(everyone).values())
 
 
+def test_the_only_member_keeps_its_files_while_its_log_is_missing(writer: MakeWriter) -> None:
+    listed = addresses(2)
+    both = [writer(copies=listed, address=one, members=1) for one in listed]
+    start_all(both)
+    [member] = [one for one in both if one.address in voters(both[0])]
+    kill_all(both)
+    log, away = Path(member.home.data, "member/wal"), Path(member.home.folder).with_name("wal")
+    log.rename(away)
+    member.start()
+    wait_for(lambda: "must be running, with its data" in member.output, "a reason", timeout=SECONDS)
+    kill_all(both)
+    away.rename(log)
+    start_all([member])
+    assert set(acknowledged(both)) <= member.keys()
+
+
+def test_a_copy_that_forgot_its_handover_is_no_second_cluster(writer: MakeWriter) -> None:
+    listed = addresses(2)
+    first = writer(copies=listed[:1], address=listed[0], members=1)
+    second = writer(copies=listed, address=listed[1], members=1)
+    start_all([first])
+    first.stop()
+    older = shutil.copytree(first.home.folder, f"{first.home.folder}.older")
+    first.settings["copies"] = listed
+    start_all([first, second])
+    first.stop()
+    assert voters(second) == {second.address}
+    first.wipe()
+    os.rename(older, first.home.folder)
+    before = acknowledged([first])
+    first.start()
+    wait_for(lambda: "was rolled back" in first.output, "a refusal", timeout=SECONDS)
+    assert acknowledged([first]) == before
+    second.writes()
+
+
 def test_programs_with_one_directory_share_a_member(writer: MakeWriter) -> None:
     """It outlives the program that started it, returns after a kill, and stops with the last."""
     listed = addresses(1)

@@ -13,7 +13,7 @@ from kvorum.commands.copies.agreement import CopyStage
 from kvorum.commands.copies.local import AlreadyRunning, ClusterLost, LocalCopy
 from kvorum.commands.copies.program import Programs
 from kvorum.commands.copies.steward import REMOVED, Steward
-from kvorum.commands.copies.waiting import find_cluster, wait_for_seat
+from kvorum.commands.copies.waiting import find_cluster, wait_for_majority, wait_for_seat
 from kvorum.commands.up.decide import running_cluster
 from kvorum.commands.up.errors import Trouble
 from kvorum.member.ipc.lastwords import LastWords
@@ -57,8 +57,10 @@ def _take_seat(copy: LocalCopy) -> str:
         from kvorum.commands.copies.founders import found_together
 
         found_together(copy, copy.state.charter)
-    if copy.state.stage is CopyStage.MEMBER and copy.has_log():
-        return f"{copy.state.name}={peer_url_of(copy.address)}"  # the log has the others
+    if copy.state.stage is CopyStage.MEMBER:
+        if copy.has_log():
+            return f"{copy.state.name}={peer_url_of(copy.address)}"  # the log has the others
+        wait_for_majority(copy)
     copy.enter(CopyStage.SPARE)
     cluster = wait_for_seat(copy)
     copy.enter(CopyStage.MEMBER)

@@ -73,6 +73,8 @@ class Steward:
         if own is None or own.learner:
             self._ask_others()
             return True
+        if not copy.is_ready:
+            self._check_single_cluster(members)
         client = copy.client([copy.address])
         self._keep_address(client, own)
         copy.announce(members)
@@ -107,6 +109,26 @@ class Steward:
         else:
             self._carry_out(client, change)
         return True
+
+    def _check_single_cluster(self, members: list[Member]) -> None:
+        """Exit if another copy serves this cluster with other members. That happens if a directory
+        was rolled back to before a handover. Only an operator knows which one it is."""
+        copy = self._copy
+        listed = {address_of(member.peer_urls[0]) for member in members}
+        for address in set(copy.serving(copy.look_around())) - listed:
+            theirs: set[int] = set()
+            with suppress(Error), DirectClient(copy.access, [address]) as client:
+                theirs = {member.id for member in client.cluster.members()}
+            # Ask again, because the members may just have changed.
+            ours = {member.id for member in copy.members_from([copy.address])}
+            if theirs and ours and theirs.isdisjoint(ours | {member.id for member in members}):
+                copy.programs.report(
+                    "lost",
+                    f"the copy at {address} runs this cluster with other members, so its directory"
+                    f" or {copy.home.folder} was rolled back. Stop the outdated copy, move its"
+                    " directory away, and start both",
+                )
+                os._exit(1)
 
     def _pending_change(self, members: list[Member], own: Member) -> str:
         """Describe what the leader is about to change; empty if it has no reason to. Until then, it

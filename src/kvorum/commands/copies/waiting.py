@@ -44,6 +44,14 @@ def find_cluster(copy: LocalCopy) -> None:
     copy.programs.report("cluster", copy.state.cluster)
 
 
+def wait_for_majority(copy: LocalCopy) -> None:
+    """Return once the cluster serves without this copy, whose log is missing. Until then, the rest
+    of its files may be all that is left, and an operator may put the log back."""
+    while not copy.members_from(copy.serving(copy.look_around())):
+        copy.programs.waits(no_majority(copy))
+        time.sleep(2 * HURRY)
+
+
 def wait_for_seat(copy: LocalCopy) -> str:
     """Let the program use the other copies' members. Once the leader has added a learner for this
     copy, return ``--initial-cluster`` for it."""
