@@ -238,13 +238,20 @@ def test_members_that_were_taken_over_from_etcd_3_5_agree(
     assert not any(OUTVOTED in member.log_text() for member in three)
 
 
+@pytest.mark.parametrize("repeats_term", [False, True])
 @pytest.mark.parametrize("later_writes", [1, 60])
-def test_a_majority_that_has_lost_writes_is_noticed(three: list[Member], later_writes: int) -> None:
-    """A rollback cannot be detected while the only member with the writes is down."""
+def test_a_majority_that_has_lost_writes_is_noticed(
+    three: list[Member], later_writes: int, repeats_term: bool
+) -> None:
+    """A rollback cannot be detected while the only member with the writes is down. If it has also
+    lost an election, the next leader gets the same term as the one that had the writes."""
     rolled_back, witness, behind = leader_first(three)
     behind.stop()  # first, so that it misses any election that the copy causes
     with frozen(rolled_back):
         copy_folder(rolled_back.data_dir, rolled_back.folder / "older")
+    if repeats_term:
+        target = call(witness, STATUS).header.member_id
+        call(leader_first([rolled_back, witness])[0], MOVE_LEADER, targetID=target)
     for _ in range(30):
         call(rolled_back, PUT, key=b"lost")
     agree([witness])

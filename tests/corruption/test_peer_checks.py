@@ -150,3 +150,15 @@ def test_peer_urls_are_no_reason_to_stop_a_cluster(tmp_path: Path) -> None:
         cluster.set_peer_urls(IDS[0], ["http://new:2380"])
         assert digest.essential == essential
         assert digest.details != details
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(("entry", "outcome"), [(b"same", "OUTVOTED"), (b"other", "DISPUTED")])
+async def test_nobody_is_outvoted_by_members_with_another_log(entry: bytes, outcome: str) -> None:
+    """The logs have the same terms, and end with the same entry."""
+    network = Network()
+    nodes = [Node(network, id, [1, 2, 2, 2], term=2, data=int(id == 1)) for id in IDS]
+    for node, data in zip(nodes, (entry, b"same", b"same"), strict=True):
+        node.log_loss.raft.log.slice(Index(3), Index(4), 0)[0].data = data
+    await nodes[0].comparison.compare()  # a member only acts on a repeated verdict
+    assert (await nodes[0].comparison.compare()).outcome is Outcome[outcome]

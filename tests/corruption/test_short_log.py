@@ -1,4 +1,4 @@
-"""A single member whose log was rolled back must say so, whatever has happened to its database."""
+"""A member whose log was rolled back must notice, also if the usual evidence is missing."""
 
 from __future__ import annotations
 
@@ -12,14 +12,19 @@ from corruption.clusters import (
     agree,
     call,
     filled_cluster,
+    frozen,
+    leader_first,
     overwrite,
     pages_with,
     refusal,
     run_advice,
     value,
 )
+from crash.damage import copy_folder
 from support.member import Member, MemberFactory
-from support.rpc import PUT, RANGE
+from support.ports import free_port
+from support.rpc import PUT, RANGE, STATUS, rpc_of
+from support.wait import wait_for
 
 from kvorum.member.backend import Bucket
 from kvorum.member.server.apply.meta import CONSISTENT_INDEX
@@ -99,3 +104,21 @@ def test_a_damaged_file_accuses_no_log(tmp_path: Path) -> None:
         for content in (intact[:at], *flipped):
             file.path.write_bytes(content)
             assert file.read() == 0
+
+
+def test_a_member_asks_a_witness_that_has_moved(three: list[Member]) -> None:
+    """Its own member list has the former URL of the only member that knows of the lost writes."""
+    rolled_back, witness, behind = leader_first(three)
+    behind.stop()
+    with frozen(rolled_back):
+        copy_folder(rolled_back.data_dir, rolled_back.folder / "older")
+    id, witness.peer_port = call(witness, STATUS).header.member_id, free_port()
+    call(rolled_back, rpc_of("Cluster", "MemberUpdate"), ID=id, peerURLs=[witness.peer_url])
+    witness.stop()
+    witness.start()
+    call(leader_first([rolled_back, witness])[0], rpc_of("Maintenance", "MoveLeader"), targetID=id)
+    call(witness, PUT, key=b"late")
+    rolled_back.kill()
+    copy_folder(rolled_back.folder / "older", rolled_back.data_dir)
+    rolled_back.spawn()
+    wait_for(lambda: f"but member {id:x} has received" in rolled_back.log_text(), "the detection")

@@ -89,7 +89,7 @@ class FakeHost:
     def is_removed(self, member: int) -> bool:
         return member in self.removed
 
-    def report_unknown_member(self, urls: Sequence[str]) -> None:
+    def report_sender(self, member: int, urls: Sequence[str]) -> None:
         pass
 
     def report_unreachable(self, member: int) -> None:

@@ -98,9 +98,9 @@ class Host(Protocol):
     def is_removed(self, member: MemberID) -> bool:
         """Whether the member once belonged to the cluster and was removed."""
 
-    def report_unknown_member(self, urls: Sequence[str]) -> None:
-        """Called for each request from a member of this cluster that is not a peer. That is normal
-        while this member has not applied its addition yet."""
+    def report_sender(self, member: MemberID, urls: Sequence[str]) -> None:
+        """Called for each request from a member of this cluster, with the URLs that it announces.
+        This member may not have applied its addition, or the change of its URLs, yet."""
 
     def report_unreachable(self, member: MemberID) -> None:
         """Called when messages to a member were lost. They may have included appends, so raft has

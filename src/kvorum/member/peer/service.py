@@ -163,8 +163,7 @@ class PeerService:
                 "ignored malformed peer URLs", remote_peer_id=f"{found[0]:x}", error=error
             )
             return
-        if found[0] in self._transport.remotes:
-            self._ctx.host.report_unknown_member(found[1])
+        self._ctx.host.report_sender(*found)
 
     # --- one message ----------------------------------------------------------------------------
 

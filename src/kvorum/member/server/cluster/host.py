@@ -31,7 +31,7 @@ class PeerHost:
     on_removed: Callable[[], None]
     is_in_doubt: Callable[[], bool] = lambda: False
     on_snapshot_failed: Callable[[], None] = lambda: None
-    on_unknown_member: Callable[[Sequence[str]], None] = lambda urls: None
+    on_sender: Callable[[MemberID, Sequence[str]], None] = lambda member, urls: None
 
     def receive(self, message: Message) -> None:
         """Accept a Raft message. It is handled in this turn of the event loop or the next one.
@@ -108,8 +108,8 @@ class PeerHost:
     def is_removed(self, member: MemberID) -> bool:
         return member in self.cluster.removed
 
-    def report_unknown_member(self, urls: Sequence[str]) -> None:
-        self.on_unknown_member(urls)
+    def report_sender(self, member: MemberID, urls: Sequence[str]) -> None:
+        self.on_sender(member, urls)
 
     def report_unreachable(self, member: MemberID) -> None:
         self.raft.report_unreachable(member)

@@ -10,17 +10,24 @@ import asyncio
 from collections.abc import Callable
 from itertools import combinations
 from typing import Final, NamedTuple
+from zlib import crc32
 
 from kvorum.common.h2.server.http import HttpRequest, HttpResponse, text_response
 from kvorum.common.types import Index, MemberID
 from kvorum.member.membership import ClusterMember, RaftCluster, Version, parse_version
 from kvorum.member.raft.core import Raft
+from kvorum.member.raft.types import NO_LIMIT
 from kvorum.member.server.repair.checkpoints import MAX_SENT, Checkpoint, Checkpoints
 from kvorum.member.server.repair.majority import Outcome, Verdict, judge
 from kvorum.member.server.repair.peer_requests import PeerClient, json_of, json_response
 
 PATH: Final = "/kvorum/checkpoints/"
-"""Followed by the applied index of the member that asks."""
+"""Followed by the applied index of the member that asks, and optionally by a slash and the first
+entry of the logs to compare. By default, only the last common entry is compared."""
+MAX_ENTRIES: Final = 10_000
+"""How many entries of two logs are compared at most, which takes about 10 ms."""
+_ENTRY_END_BYTES: Final = 64
+"""How much of each end of an entry is compared. The ID of its request is at one of them."""
 GRACE_SECONDS: Final = 0.05
 """How long to wait for the remaining members once a majority agrees."""
 
@@ -70,11 +77,16 @@ class Comparison:
 
     def handle(self, request: HttpRequest) -> HttpResponse:
         """Send the checkpoints that another member requests."""
+        applied = self._checkpoints.latest.applied
         try:
-            index = int(request.path.removeprefix(PATH))
+            index_text, _, first_text = request.path.removeprefix(PATH).partition("/")
+            index = int(index_text)
+            last = min(index, applied)
+            first = max(
+                int(first_text or last), self._raft.log.first_index(), last - MAX_ENTRIES + 1
+            )
         except ValueError:
             return text_response(400, "not an index")
-        applied = self._checkpoints.latest.applied
         return json_response(
             {
                 "member": self._cluster.local,
@@ -85,8 +97,28 @@ class Comparison:
                 "is_copy": self.is_copy(),
                 "applied": [applied, self._term_at(applied)],
                 "term_at_index": self._term_at(index),
+                "entries": [first, last, self._checksum(first, last)],
             }
         )
+
+    def _checksum(self, first: int, last: int) -> int | None:
+        """Return a checksum of these entries, or None unless all are applied and in memory."""
+        log = self._raft.log
+        is_known = log.first_index() <= first <= last <= self._checkpoints.latest.applied
+        if not is_known or last > log.last_index() or last - first >= MAX_ENTRIES:
+            return None
+        checksum = 0
+        for entry in log.slice(Index(first), Index(last + 1), NO_LIMIT):
+            if entry.term > 1:  # each founding member has encoded the first entries itself
+                ends = entry.data[:_ENTRY_END_BYTES] + entry.data[-_ENTRY_END_BYTES:]
+                checksum = crc32(ends, checksum)
+        return checksum
+
+    def _has_other_entries(self, first: int, last: int, checksum: int | None) -> bool:
+        """Terms cannot show this if a member that was rolled back has helped to elect a second
+        leader for a term."""
+        own = self._checksum(first, last)
+        return checksum is not None and own is not None and checksum != own
 
     def _term_at(self, index: int) -> int:
         """Return the term of an entry that this member has applied, or 0 if it is unknown."""
@@ -120,13 +152,17 @@ class Comparison:
 
     async def _request(self, member: ClusterMember, own: tuple[int, int]) -> _Report | None:
         """Return a member's report. ``own`` is the index and term of the last applied entry."""
+        path, local = f"{PATH}{own[0]}", self._cluster.local
+        pair = self._pairs.get((min(local, member.id), max(local, member.id)))
+        if pair is not None and not pair.same_state:
+            path += f"/{self._raft.log.first_index()}"  # before anybody is outvoted
         try:
-            fields = json_of(await self._peers.request(member.peer_urls, f"{PATH}{own[0]}"))
+            fields = json_of(await self._peers.request(member.peer_urls, path))
             # Another member may have taken over the URL, and must not be counted twice.
             if fields["member"] != member.id:
                 return None
             rows = [Checkpoint(*map(int, row)) for row in fields["checkpoints"][: 2 * MAX_SENT]]
-            if self._cluster.local in fields["outliers"]:
+            if local in fields["outliers"]:
                 self.on_accused()
             if fields["is_copy"]:
                 self.copies.add(member.id)
@@ -135,6 +171,8 @@ class Comparison:
             index, term = map(int, fields["applied"])
             theirs = (index, term), (own[0], int(fields["term_at_index"]))
             is_forked = any(_contradict(own, entry) for entry in theirs)
+            first, last, checksum = fields["entries"]
+            is_forked = is_forked or self._has_other_entries(int(first), int(last), checksum)
             epoch, base = int(fields["epoch"]), int(fields["base"])
             return _Report(epoch, base, {row.applied: row for row in rows}, is_forked)
         except (ValueError, TypeError, KeyError, OverflowError):

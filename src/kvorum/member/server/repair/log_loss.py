@@ -71,6 +71,7 @@ class LogLossDetector:
     peers: PeerClient
     ignored: frozenset[MemberID] = frozenset()
     _received: dict[MemberID, _Received] = field(default_factory=dict)
+    _has_caught_up: bool = False
 
     def record(self, message: Message) -> None:
         """Remember what another member had on its disk when it sent a message."""
@@ -126,7 +127,8 @@ class LogLossDetector:
             if witness is None or witness.member == self.raft.id or witness.member in self.ignored:
                 continue
             self._check_received(witness)
-            self._restrict_votes(witness)
+            if not self._has_caught_up:
+                self._restrict_votes(witness)
 
     async def check_owner(self, urls: Iterable[str]) -> None:
         """Raise BadDataDirectory if this member is already running at one of its own URLs. Call
@@ -217,4 +219,5 @@ class LogLossDetector:
     def lift_restriction(self) -> None:
         """Vote by Raft's usual rules again. Call this once the member has caught up with a
         leader."""
+        self._has_caught_up = True
         self.raft.min_last_entry = EntryID(Term(0), Index(0))

@@ -110,6 +110,9 @@ class RepairService:
         self._disputed_since: float | None = None
         self._blocked_since: float | None = None
         self._is_stopped = self._is_checking_founder = self._is_dispute_resumed = False
+        self._is_starting = True
+        self._moved: dict[MemberID, str] = {}
+        """The members that have connected from other URLs than those in the member list."""
         self._connect()
         self._resume_dispute()
 
@@ -133,7 +136,7 @@ class RepairService:
         # The receiver may have rejected the database because it is damaged.
         self.host.on_snapshot_failed = self.scrubber.request
         self.host.is_in_doubt = self._is_in_doubt
-        self.host.on_unknown_member = self._unknown_member_connected
+        self.host.on_sender = self._member_connected
         baseline = self.manifest.facts.baseline
         if baseline is not None and self.checkpoints.latest.applied < baseline[0]:
             self.raft.batch_end = Index(baseline[0])
@@ -183,10 +186,22 @@ class RepairService:
 
     def _witness_urls(self) -> list[str]:
         if self.cluster.members:
-            return [url for other in self._witnesses() for url in other.peer_urls]
+            listed = [url for other in self._witnesses() for url in other.peer_urls]
+            return [*listed, *self._moved.values()]
         # The member has just joined, or nearly everything is lost.
         urls = self.manifest.facts.peer_urls
         return list(self.config.other_urls) if urls is None else urls
+
+    def _member_connected(self, id: MemberID, urls: Sequence[str]) -> None:
+        """A member that was rolled back may not know the others, or their current URLs."""
+        member = self.cluster.members.get(id)
+        if member is None:
+            if self._is_lone_founder() and not self._is_checking_founder:
+                self._is_checking_founder = True
+                self._spawn(self._check_founder(urls[0]))
+        elif self._is_starting and urls[0] not in member.peer_urls and id not in self._moved:
+            self._moved[id] = urls[0]
+            self._spawn(self.log_loss.check([urls[0]]))
 
     def _witnesses(self) -> list[ClusterMember]:
         return [other for other in self.cluster.others() if other.id not in self.removed_by_log]
@@ -226,6 +241,7 @@ class RepairService:
                 if self._loop.time() >= explain_at:
                     explain_at = self._loop.time() + EXPLAIN_INTERVAL_SECONDS
                     self.log_loss.explain_restriction()
+        self._is_starting = False
         self.log_loss.lift_restriction()
 
     async def _run(self, published: asyncio.Event, on_ready: Callable[[], None]) -> None:
@@ -257,11 +273,6 @@ class RepairService:
                 await self._compare()
 
     # A founder that has lost its directory
-
-    def _unknown_member_connected(self, urls: Sequence[str]) -> None:
-        if self._is_lone_founder() and not self._is_checking_founder:
-            self._is_checking_founder = True
-            self._spawn(self._check_founder(urls[0]))
 
     def _is_lone_founder(self) -> bool:
         return self._may_be_founder() and list(self.cluster.members) == [self.cluster.local]
