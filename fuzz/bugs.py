@@ -35,14 +35,15 @@ def hunt_all(names: Sequence[str], seed: int | None, means: Means, folder: Path)
         finding, seconds = search(fault, used, means, folder / name)
         how = f"found after {seconds:.0f} s: {finding.wrong.kind}" if finding else "NOT FOUND"
         print(f"{name} (--door {fault.door} --seed {used}): {how}\n    {fault.what}", flush=True)
-        away += finding is None
+        away += finding is None or seconds > WITHIN
     return 1 if away else 0
 
 
 def search(
     fault: Fault, seed: int, means: Means, folder: Path, *, seconds: float = WITHIN
 ) -> tuple[Finding | None, float]:
-    """Return what shows the fault, and the seconds that this has taken. There is nothing if time is
+    """Return what shows the fault, and the seconds until it was first seen, which excludes its
+    confirmation on fresh members. There is nothing if time is
     over, or after `MOST` requests. What members without the fault do as well does not count."""
     door = DOORS[fault.door]
     clean = Worlds(door.world, folder / "clean", means)
@@ -61,7 +62,7 @@ def search(
     began = time.monotonic()
     with suppress(_Found):
         Hunt(door, seed, planted, tell, shrinking=0).go(MOST, began + seconds)
-    took = time.monotonic() - began
+    took = (found[0].seen_at if found else time.monotonic()) - began
     planted.close()
     clean.close()
     template.close()

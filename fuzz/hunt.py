@@ -35,6 +35,8 @@ class Finding:
     cases: list[Case]
     again: bool
     """Whether it was seen a second time, on fresh servers."""
+    seen_at: float
+    """When it was first seen, on the monotonic clock."""
 
     def __str__(self) -> str:
         lines = [f"--seed {self.seed} --door {self.door}, request {self.number}: {self.wrong.kind}"]
@@ -96,7 +98,7 @@ class Hunt:
 
     def _explained(self, trial: _Trial, rows: list[Row]) -> Finding:
         """The same with fewer requests, the last of them as simple as can be."""
-        again = True
+        again, seen_at = True, time.monotonic()
         if trial.shows(rows[-1:]):
             rows = rows[-1:]
         elif trial.shows(rows):
@@ -107,7 +109,7 @@ class Hunt:
             *before, last = rows
             rows = [*before, shrink(last, lambda row: trial.shows([*before, row]), self.shrinking)]
         cases = [self.door.make(Chance(given=row)) for row in rows]
-        return Finding(self.door.name, self.seed, self.done - 1, trial.wrong, cases, again)
+        return Finding(self.door.name, self.seed, self.done - 1, trial.wrong, cases, again, seen_at)
 
 
 class _Trial:

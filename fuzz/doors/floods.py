@@ -10,7 +10,7 @@ import socket
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from functools import lru_cache, partial
 from typing import Any, Final
@@ -39,6 +39,8 @@ from kvorum.common.keyranges import end_of
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb.wire import delimited
 from kvorum.member.api.methods import METHODS, MethodKind
+from kvorum.member.backend.image import FORMAT
+from kvorum.member.peer.handshake import IMAGES
 
 CONNECTIONS: Final = (1, 3, 30, 300)
 REPEATS: Final = (1, 30, 1_000, 200_000)
@@ -84,6 +86,8 @@ class Flood:
     repeats: int = 1
     seconds: float = 1.0
     is_compressed: bool = False
+    asks_for_image: bool = False
+    """Whether a request to the peer port accepts Kvorum's own format for databases."""
 
     @property
     def what(self) -> str:
@@ -95,9 +99,11 @@ class Flood:
         if self.path in METHODS:
             batches = partial(self._grpc_batches, token)
         elif is_peer:
-            batches = partial(self._http_batches, f"X-Etcd-Cluster-ID: {server.cluster_id:x}")
+            image = [f"{IMAGES}: {FORMAT}"] * self.asks_for_image
+            headers = [f"X-Etcd-Cluster-ID: {server.cluster_id:x}", *image]
+            batches = partial(self._http_batches, headers)
         else:
-            batches = partial(self._http_batches, f"Authorization: {token}")
+            batches = partial(self._http_batches, [f"Authorization: {token}"])
         self._send(server.peer_port if is_peer else server.port, batches)
 
     def differs(self, theirs: Any, ours: Any) -> str:
@@ -105,7 +111,7 @@ class Flood:
 
     def program(self) -> str:
         fields = f"{self.user!r}, {self.behavior}, {self.connections}, {self.repeats}"
-        rest = f"{self.seconds}, {self.is_compressed}"
+        rest = f"{self.seconds}, {self.is_compressed}, {self.asks_for_image}"
         return f"Flood({self.path!r}, {literal(self.body)}, {fields}, {rest}).ask(server)"
 
     def _send(self, port: int, batches: Callable[[], Iterator[Batch]]) -> None:
@@ -144,9 +150,9 @@ class Flood:
             if self.behavior is Behavior.CANCELS:
                 yield b"".join(frame(RST_STREAM, 0, stream, _CANCEL) for stream in streams)
 
-    def _http_batches(self, header: str) -> Iterator[Batch]:
+    def _http_batches(self, headers: list[str]) -> Iterator[Batch]:
         verb = "GET" if self.path in ("/kvorum/database", "/members/hashkv") else "POST"
-        lines = (f"{verb} {self.path} HTTP/1.1", "Host: 127.0.0.1", header, "X-Server-From: 1")
+        lines = (f"{verb} {self.path} HTTP/1.1", "Host: 127.0.0.1", *headers, "X-Server-From: 1")
         head = "\r\n".join((*lines, f"Content-Length: {len(self.body)}", "", "")).encode()
         if self.behavior is Behavior.STOPS_SHORT:
             yield head
@@ -335,4 +341,5 @@ class PeerFloods:
     def make(self, chance: Chance) -> Flood:
         size = chance.pick((0, 1_000_000, 60_000_000))
         start, unit = chance.pick(((b"", b"\x3a\x00"), (b"[", b"[],"), (b"", b"\x08\x00")))
-        return _flood(chance, chance.pick(_PEER_PATHS), start + unit * (size // len(unit)))
+        flood = _flood(chance, chance.pick(_PEER_PATHS), start + unit * (size // len(unit)))
+        return replace(flood, asks_for_image=chance.often(70))

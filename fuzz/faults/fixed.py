@@ -20,6 +20,8 @@ from kvorum.common.h2.server.http1 import Http1Connection
 from kvorum.member.api.origins import OwnPages
 from kvorum.member.api.rpc import unary
 from kvorum.member.mvcc.ownership import Ownership
+from kvorum.member.mvcc.watch.hub import WatchHub
+from kvorum.member.mvcc.watch.stream import WatchStream
 from kvorum.member.server.consensus import raftnode
 from kvorum.member.server.repair import serve_db
 from kvorum.member.server.tasks import Tasks
@@ -150,7 +152,7 @@ def _canceled_calls_stay() -> None:
     replace_everywhere(process, "collect_garbage", lambda: None)
 
 
-@fault("unlimited-downloads", door="peer-floods", seed=46)
+@fault("unlimited-downloads", door="peer-floods", seed=6862)
 def _unlimited_downloads() -> None:
     """Any number of strangers receive the database at the same time."""
     replace(serve_db, "MAX_RECEIVERS", lambda _: sys.maxsize)
@@ -162,6 +164,17 @@ def _effort_per_request() -> None:
     """The effort of each write is limited, but not that of a batch."""
     replace(Call, "charge", lambda _: lambda self, size: None)
     replace(raftnode, "APPLY_SECONDS", lambda _: inf)
+
+
+@fault("watches-close-at-once", door="floods", seed=7934)
+def _watches_close_at_once() -> None:
+    """All watches of a closed stream are removed in one step."""
+
+    def discard_all(hub: WatchHub, stream: WatchStream) -> None:
+        while stream.watchers:
+            hub.discard(stream.watchers.popitem()[1])
+
+    replace(WatchHub, "_discard_some", lambda _: discard_all)
 
 
 @fault("uncounted-fields", door="floods", seed=515)
