@@ -10,6 +10,7 @@ from corruption.clusters import (
     MANY,
     agree,
     call,
+    fill,
     filled_cluster,
     flip,
     key,
@@ -113,3 +114,21 @@ def test_a_member_is_replaced_during_a_downgrade(three: list[Member]) -> None:
     shutil.rmtree(victim.wal_files()[0].parent)
     victim.start(timeout=60)
     agree(three)
+
+
+def test_a_log_that_ends_before_the_takeover_is_not_replayed(
+    members: MemberFactory, kvorum: Path, reference: Binaries
+) -> None:
+    """The rebuild would only be found wrong, and undone, after new writes have reached that
+    index."""
+    member = members(reference.etcd).start()
+    older = member.wal_files()[0].read_bytes()
+    with Client(member.endpoint) as client:
+        fill(client)
+    member.stop()
+    member.binary = kvorum
+    member.start().stop()
+    member.wal_files()[0].write_bytes(older)
+    member.database().unlink()
+    member.spawn()
+    assert "To continue, restore a backup" in refusal(member)

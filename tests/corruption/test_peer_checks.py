@@ -162,3 +162,16 @@ async def test_nobody_is_outvoted_by_members_with_another_log(entry: bytes, outc
         node.log_loss.raft.log.slice(Index(3), Index(4), 0)[0].data = data
     await nodes[0].comparison.compare()  # a member only acts on a repeated verdict
     assert (await nodes[0].comparison.compare()).outcome is Outcome[outcome]
+
+
+@pytest.mark.asyncio
+async def test_a_fork_is_remembered_and_reported_until_a_member_is_removed() -> None:
+    network = Network()
+    nodes = [Node(network, id, [1, 2, 3 if id == 1 else 2], term=3) for id in IDS]
+    assert (await nodes[0].comparison.compare()).outcome is Outcome.DISPUTED
+    # The logs now end with the same entry, and the others have not compared them before.
+    nodes[0].log_loss.raft.log.slice(Index(3), Index(4), 0)[0].term = Term(2)
+    for node in nodes:
+        assert (await node.comparison.compare()).outcome is Outcome.DISPUTED
+    nodes[1].log_loss.cluster.remove(IDS[0])
+    assert (await nodes[1].comparison.compare()).outcome is Outcome.AGREED

@@ -260,6 +260,19 @@ def test_the_log_of_a_restored_member_does_not_replace_its_database(
     agree([member.start()])
 
 
+def test_the_log_is_not_replayed_with_another_limit_for_learners(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    [member] = filled_cluster([members(kvorum)], "--max-learners=2")
+    member.stop()
+    member.database().unlink()
+    member.flags.append("--max-learners=1")
+    member.spawn()
+    assert "restore a backup" in refusal(member)
+    member.flags.pop()
+    agree([member.start()])
+
+
 def test_a_damaged_copy_is_not_installed(three: list[Member]) -> None:
     victim = three[2]
     agree(three)

@@ -21,6 +21,7 @@ from corruption.clusters import (
     value,
 )
 from crash.damage import copy_folder
+from support.forked import run_tool
 from support.member import Member, MemberFactory
 from support.ports import free_port
 from support.rpc import PUT, RANGE, STATUS, rpc_of
@@ -90,6 +91,16 @@ def test_an_incomplete_log_is_not_suggested(members: MemberFactory, kvorum: Path
     os.truncate(member.database(), 0)
     member.spawn()
     assert "To continue, restore a backup" in refusal(member)
+
+
+def test_the_tools_notice_that_both_files_were_rolled_back(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    member = members(kvorum)
+    DAMAGE["older"](member, roll_back_log(member))
+    assert "was applied" in run_tool(["kvorumutl", "verify", str(member.data_dir)], {}).out
+    migrated = run_tool(["kvorumutl", "migrate", "--to-etcd", f"--data-dir={member.data_dir}"], {})
+    assert "the database is older than" in migrated.errors
 
 
 def test_a_damaged_file_accuses_no_log(tmp_path: Path) -> None:

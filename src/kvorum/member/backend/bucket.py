@@ -51,7 +51,9 @@ PENDING_MEMBER: Final = b"kvorumPendingMember"
 """The key in bucket ``meta`` for `RaftCluster.pending`."""
 RECORD_SUM: Final = b"kvorumRecordSum"
 """The key in bucket ``meta`` for the sum by which members compare the records they have written."""
-KVORUM_KEYS: Final = (INDEX_OWNER, PENDING_MEMBER, RECORD_SUM)
+HISTORY: Final = b"kvorumHistory"
+"""The key in bucket ``meta`` that tells the histories before and after a restore apart."""
+KVORUM_KEYS: Final = (HISTORY, INDEX_OWNER, PENDING_MEMBER, RECORD_SUM)
 """The only keys that etcd's buckets do not have. They are excluded from hashes, and from files for
 etcd."""
 

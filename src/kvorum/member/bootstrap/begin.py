@@ -78,6 +78,7 @@ def begin(
             cluster_id=who.cluster,
             joined=not who.first,
             log_is_complete=True,
+            max_learners=[config.max_learners],
             last_scrub=time.time(),  # there is nothing to scrub yet
         )
         storage = begin_log(wal, who.first)

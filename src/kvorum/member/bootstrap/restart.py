@@ -45,8 +45,9 @@ from kvorum.member.server.errors import (
     DamagedDatabase,
     LostLog,
 )
-from kvorum.member.server.repair.applied_file import AppliedFile
+from kvorum.member.server.repair.applied_file import AppliedFile, check_log_end
 from kvorum.member.server.repair.force_flag import forces_new_cluster, record_force_flag
+from kvorum.member.server.repair.history import check_last_entry
 from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.server.repair.startup_check import (
     as_damage,
@@ -124,6 +125,7 @@ async def restart(
             # --force-new-cluster accepts what the log has lost.
             fault=Fault.NONE,
             was_forced=is_forced or manifest.facts.was_forced,
+            max_learners=sorted({*(manifest.facts.max_learners or ()), config.max_learners}),
         )
         # This comes last, so that a start that fails can be repeated with the flag.
         record_force_flag(config)
@@ -179,7 +181,7 @@ async def _open(
     if not is_etcds:
         with as_damage(backend):
             is_empty = not read_applied(backend)[0]
-        if is_empty and manifest.facts.log_is_complete:
+        if is_empty and manifest.facts.can_replay(config.max_learners):
             wal, log, start = _open_history(places.wal, database, no_fsync=no_fsync)
         else:
             wal, log, start = open_newest(places.wal, snapshots, no_fsync=no_fsync)
@@ -304,7 +306,10 @@ def _check_agreement(config: ServerConfig, found: _Found, applied: Index) -> Non
             f"the log ends at entry {last}, but the database contains the result of entry"
             f" {applied}: the log was truncated, or belongs to another database"
         )
-    AppliedFile(config.member_dir).check_log(last)
+    check_log_end(last, found.manifest, AppliedFile(config.member_dir))
+    if applied > start:
+        with as_damage(found.backend):
+            check_last_entry(found.backend, found.log.entries[applied - start - 1])
     # As in etcd, the checksum of a record does not cover its type. An entry that is taken for a
     # hard state has its index as the commit index, and its type as the term.
     entries, state = found.log.entries, found.log.hard_state
@@ -320,7 +325,8 @@ def _check_agreement(config: ServerConfig, found: _Found, applied: Index) -> Non
             f"the database {path} ends at entry {applied}, before the snapshot at entry {start}"
         )
     # The log starts at entry 1 also if the member began with the data of a backup.
-    if commit and not (applied or found.was_converted or found.manifest.facts.log_is_complete):
+    can_replay = found.manifest.facts.can_replay(config.max_learners)
+    if commit and not (applied or found.was_converted or can_replay):
         raise DamagedDatabase(f"the database {path} is empty")
 
 

@@ -65,6 +65,7 @@ from kvorum.member.server.kv.times import WriteTimes
 from kvorum.member.server.parts import Consensus, MemberState, Peers, ServerParts, Upkeep, Users
 from kvorum.member.server.reactions import Reactions
 from kvorum.member.server.repair.checkpoints import Checkpoints
+from kvorum.member.server.repair.history import History
 from kvorum.member.server.repair.peer_requests import PeerClient
 from kvorum.member.server.repair.records import RecordRepairer
 from kvorum.member.server.repair.service import RepairService
@@ -485,6 +486,7 @@ def let_follow(given: Surroundings, parts: ServerParts, reporter: Reporter) -> N
         upkeep.snapshots,
         # These come last, because nothing waits for them.
         parts.repair.checkpoints,
+        parts.repair.history,
         reporter.writes,
         reporter,
     )
@@ -606,6 +608,7 @@ def make_repair(
         members=members,
         host=host,
         checkpoints=checkpoints,
+        history=History(consensus.raft.core.log, applier, state.backend),
         records=state.records,
         peers=PeerClient(given.http, state.cluster.id),
         tasks=given.reactions.tasks,

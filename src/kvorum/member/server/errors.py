@@ -61,6 +61,10 @@ class RolledBackLog(LostLog):
     """Raised when only the `AppliedFile` shows that the log has lost its end."""
 
 
+class UnrelatedLog(LostLog):
+    """Raised when the log and the database belong to different histories."""
+
+
 LOST_LOG: Final = (
     CorruptLog,
     BrokenSequence,

@@ -243,6 +243,7 @@ class Reactions:
         if applier.index:
             write_applied(backend, applier.index, applier.term)
             self._repair.checkpoints.save()
+            self._repair.history.save()
         if applier.conf_changed:
             write_conf_state(backend, applier.conf_state)
             applier.conf_changed = False

@@ -17,9 +17,9 @@ from kvorum.member.wal.record import RecordType
 from kvorum.member.wal.snapshot import SnapshotRecord
 
 
-def check_log(folder: Path, applied: int | None) -> Findings:
+def check_log(folder: Path, applied: int | None, ever_applied: int = 0) -> Findings:
     """Check a log. ``applied`` is the last entry that was applied to the database, if it is
-    known."""
+    known, and ``ever_applied`` the one in the member's `AppliedFile`."""
     findings = Findings(folder)
     entries = _Entries()
     torn = ""
@@ -37,6 +37,11 @@ def check_log(folder: Path, applied: int | None) -> Findings:
     findings.holds = f"entries {entries.first} to {entries.last}, committed {entries.commit}{torn}"
     if findings.is_sound and applied is not None:
         _compare(findings, folder, entries.last, applied)
+    if findings.is_sound and ever_applied > entries.last:
+        findings.add(
+            f"the log ends at entry {entries.last}, but entry {ever_applied} was applied",
+            f"all writes after entry {entries.last}",
+        )
     return findings
 
 

@@ -30,6 +30,8 @@ from kvorum.member.server.apply.meta import (
 from kvorum.member.server.cluster.storage_version import FIRST_NAMED, CannotMigrate, migrate
 from kvorum.member.server.cluster.storage_version import storage_version as version_of
 from kvorum.member.server.repair import manifest
+from kvorum.member.server.repair.applied_file import AppliedFile
+from kvorum.member.server.repair.replace_db import applied_index
 from kvorum.member.snap.snapshotter import DB_SUFFIX
 from kvorum.member.wal.reading import latest_snapshot, read_log
 
@@ -111,7 +113,13 @@ def _to_etcd(data_dir: Path, timeout: float) -> None:
             f"the member has found damage ({fault}), which etcd would not know of. Start it with"
             " Kvorum first, which repairs it or says what to do"
         )
+    applied_file = AppliedFile(str(snap.parent))
     with open_source(ours, timeout) as source:
+        if 0 < applied_index(ours) < applied_file.read():
+            raise Failure(
+                f"the database is older than {applied_file.path}, which etcd would not know of."
+                " Start the member with Kvorum first, which repairs it or says what to do"
+            )
         for received in snap.glob(f"*{DB_SUFFIX}"):
             # The member has received this file from a leader, but has not installed it yet. etcd
             # will do that.
@@ -125,6 +133,7 @@ def _to_etcd(data_dir: Path, timeout: float) -> None:
         kept = ours.with_name(FILE_NAME + KEPT_SUFFIX)
         # etcd does not maintain the manifest, and its database is the current one from now on.
         (snap.parent / manifest.FILE_NAME).unlink(missing_ok=True)
+        applied_file.path.unlink(missing_ok=True)
         fsync_directory(snap.parent)
         durable_rename(ours, kept)
     sys.stdout.write(f"etcd can start on {data_dir} now. Kvorum's database is kept as {kept}\n")

@@ -24,6 +24,7 @@ from kvorum.commands.tools.utl.files import (
 )
 from kvorum.commands.tools.utl.findings import Findings
 from kvorum.common.stdio import shown_lines
+from kvorum.member.server.repair.applied_file import AppliedFile
 
 
 def run(call: Invocation) -> int:
@@ -46,7 +47,8 @@ def _check(path: Path, wal_dir: str, timeout: float) -> list[Findings]:
     database = DatabaseCheck(database_at(path), timeout)
     if not path.is_dir():
         return [database.findings]
-    log = check_log(Path(wal_dir) if wal_dir else wal_folder(path), database.applied)
+    ever_applied = AppliedFile(str(snap_folder(path).parent)).read()
+    log = check_log(Path(wal_dir) if wal_dir else wal_folder(path), database.applied, ever_applied)
     return [database.findings, log, check_snapshots(snap_folder(path))]
 
 

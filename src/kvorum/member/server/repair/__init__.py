@@ -20,7 +20,7 @@ single records           any read, `scrubber`        `records` fetches them whil
 the rest of a database   `startup_check`,            `replace_db` at the next start, with the help
                          `scrubber`, `comparison`    of another member's `serve_db`
 the log                  reading it, `log_loss`,     `rejoin` at the next start, under a new ID
-                         `applied_file`
+                         `applied_file`, `history`
 =======================  ==========================  ==============================================
 
 A running member never replaces a file. It records what it has found in the `manifest` and stops.

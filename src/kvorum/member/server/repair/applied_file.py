@@ -21,7 +21,8 @@ from kvorum.member.backend import Bucket
 from kvorum.member.backend.committer import Batches
 from kvorum.member.backend.database import FILE_MODE
 from kvorum.member.server.apply.meta import CONSISTENT_INDEX
-from kvorum.member.server.errors import RolledBackLog
+from kvorum.member.server.errors import LostLog, RolledBackLog
+from kvorum.member.server.repair.manifest import Manifest
 
 FILE_NAME: Final = "applied-index"
 
@@ -53,13 +54,18 @@ class AppliedFile:
                 return Index(index)
         return Index(0)
 
-    def check_log(self, last: int) -> None:
-        """Raise RolledBackLog if an entry after ``last``, the end of the log, was applied."""
-        if (applied := self.read()) > last:
-            raise RolledBackLog(
-                f"the log ends at entry {last}, but entry {applied} was applied according to"
-                f" {self.path}: the log was truncated or rolled back"
-            )
+
+def check_log_end(last: int, manifest: Manifest, file: AppliedFile) -> None:
+    """Raise LostLog if these files show that an entry after ``last``, the end of the log, was
+    applied."""
+    baseline = manifest.facts.baseline
+    if baseline is not None and baseline[0] > last:  # a rebuild could never be verified
+        raise LostLog(f"the log ends at entry {last}, but etcd had applied entry {baseline[0]}")
+    if (applied := file.read()) > last:
+        raise RolledBackLog(
+            f"the log ends at entry {last}, but entry {applied} was applied according to"
+            f" {file.path}: the log was truncated or rolled back"
+        )
 
 
 def _encode(index: int) -> bytes:

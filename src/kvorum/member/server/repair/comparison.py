@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Callable
 from itertools import combinations
 from typing import Final, NamedTuple
-from zlib import crc32
 
 from kvorum.common.h2.server.http import HttpRequest, HttpResponse, text_response
 from kvorum.common.types import Index, MemberID
@@ -18,6 +17,7 @@ from kvorum.member.membership import ClusterMember, RaftCluster, Version, parse_
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.types import NO_LIMIT
 from kvorum.member.server.repair.checkpoints import MAX_SENT, Checkpoint, Checkpoints
+from kvorum.member.server.repair.history import checksum_of
 from kvorum.member.server.repair.majority import Outcome, Verdict, judge
 from kvorum.member.server.repair.peer_requests import PeerClient, json_of, json_response
 
@@ -26,8 +26,6 @@ PATH: Final = "/kvorum/checkpoints/"
 entry of the logs to compare. By default, only the last common entry is compared."""
 MAX_ENTRIES: Final = 10_000
 """How many entries of two logs are compared at most, which takes about 10 ms."""
-_ENTRY_END_BYTES: Final = 64
-"""How much of each end of an entry is compared. The ID of its request is at one of them."""
 GRACE_SECONDS: Final = 0.05
 """How long to wait for the remaining members once a majority agrees."""
 
@@ -55,6 +53,8 @@ class _Pair(NamedTuple):
 
 class Comparison:
     """Both sides of the comparison. ``copies`` are the members that have reported `Facts.is_copy`.
+    ``forked`` are the voters that have committed other entries. They stay in it until they are
+    removed, because the evidence disappears when the logs continue.
 
     The owner sets these hooks: ``is_copy`` returns that fact for this member, ``outliers`` returns
     the members that are known to differ from the majority, and ``on_accused`` is called if another
@@ -65,6 +65,7 @@ class Comparison:
         self, checkpoints: Checkpoints, raft: Raft, cluster: RaftCluster, peers: PeerClient
     ) -> None:
         self.copies: set[MemberID] = set()
+        self.forked: set[MemberID] = set()
         self.is_copy: Callable[[], bool] = lambda: False
         self.outliers: Callable[[], frozenset[MemberID]] = frozenset
         self.on_accused: Callable[[], None] = lambda: None
@@ -94,6 +95,7 @@ class Comparison:
                 "base": self._checkpoints.base,
                 "checkpoints": self._checkpoints.up_to(index),
                 "outliers": sorted(self.outliers()),
+                "forked": sorted(self.forked),
                 "is_copy": self.is_copy(),
                 "applied": [applied, self._term_at(applied)],
                 "term_at_index": self._term_at(index),
@@ -107,12 +109,7 @@ class Comparison:
         is_known = log.first_index() <= first <= last <= self._checkpoints.latest.applied
         if not is_known or last > log.last_index() or last - first >= MAX_ENTRIES:
             return None
-        checksum = 0
-        for entry in log.slice(Index(first), Index(last + 1), NO_LIMIT):
-            if entry.term > 1:  # each founding member has encoded the first entries itself
-                ends = entry.data[:_ENTRY_END_BYTES] + entry.data[-_ENTRY_END_BYTES:]
-                checksum = crc32(ends, checksum)
-        return checksum
+        return checksum_of(log.slice(Index(first), Index(last + 1), NO_LIMIT))
 
     def _has_other_entries(self, first: int, last: int, checksum: int | None) -> bool:
         """Terms cannot show this if a member that was rolled back has helped to elect a second
@@ -170,7 +167,7 @@ class Comparison:
                 self.copies.discard(member.id)
             index, term = map(int, fields["applied"])
             theirs = (index, term), (own[0], int(fields["term_at_index"]))
-            is_forked = any(_contradict(own, entry) for entry in theirs)
+            is_forked = local in fields["forked"] or any(_contradict(own, one) for one in theirs)
             first, last, checksum = fields["entries"]
             is_forked = is_forked or self._has_other_entries(int(first), int(last), checksum)
             epoch, base = int(fields["epoch"]), int(fields["base"])
@@ -181,9 +178,10 @@ class Comparison:
     def _judge(self, reports: dict[MemberID, _Report]) -> Verdict:
         local, members, voters = self._cluster.local, self._cluster.members, self._cluster.voters()
         # One side has lost committed entries, and it may be the majority.
-        forked = frozenset(id for id, one in reports.items() if one.is_forked and id in voters)
-        if forked:
-            return Verdict(Outcome.DISPUTED, forked)
+        self.forked.update(id for id, one in reports.items() if one.is_forked)
+        self.forked.intersection_update(voters)
+        if self.forked:
+            return Verdict(Outcome.DISPUTED, frozenset(self.forked))
         own = self._checkpoints.find({i for one in reports.values() for i in one.checkpoints})
         epoch, base = self._checkpoints.epoch, self._checkpoints.base
         reports[local] = _Report(epoch, base, {row.applied: row for row in own})

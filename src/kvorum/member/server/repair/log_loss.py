@@ -15,7 +15,7 @@ See "Protocol-Aware Recovery for Consensus-Based Storage" (Alagappan et al., FAS
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -26,6 +26,7 @@ from kvorum.member.membership import RaftCluster
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.types import NONE, EntryID, Message, MsgType
 from kvorum.member.server.errors import BadDataDirectory, LostLog
+from kvorum.member.server.repair.history import UNKNOWN
 from kvorum.member.server.repair.peer_requests import PeerClient, json_of, json_response
 
 PATH: Final = "/kvorum/acknowledgements/"
@@ -47,7 +48,7 @@ class _Received:
 class Witness(NamedTuple):
     """What another member knows: what it has received from this one, the last entry on its disk,
     its last committed entry, and whether this one is the only voter. ``ack_entry_term`` is the term
-    of the acknowledged entry, or 0 if it is unknown."""
+    of the acknowledged entry, or 0 if it is unknown. ``origin`` is that of its `history`."""
 
     member: int
     vote_term: int
@@ -59,6 +60,7 @@ class Witness(NamedTuple):
     commit_term: int
     commit_index: int
     is_only_voter: int
+    origin: int
 
 
 @dataclass(eq=False, repr=False)
@@ -70,6 +72,7 @@ class LogLossDetector:
     cluster: RaftCluster
     peers: PeerClient
     ignored: frozenset[MemberID] = frozenset()
+    origin: Callable[[], int] = lambda: UNKNOWN
     _received: dict[MemberID, _Received] = field(default_factory=dict)
     _has_caught_up: bool = False
 
@@ -117,6 +120,7 @@ class LogLossDetector:
             commit_term=log.term(log.committed) or 0,
             commit_index=log.committed,
             is_only_voter=int(self.cluster.voters() == [member]),
+            origin=self.origin(),
         )
         return json_response(witness._asdict())
 
@@ -126,6 +130,7 @@ class LogLossDetector:
         for witness in await asyncio.gather(*[self._ask(url) for url in urls]):
             if witness is None or witness.member == self.raft.id or witness.member in self.ignored:
                 continue
+            self._check_origin(witness)
             self._check_received(witness)
             if not self._has_caught_up:
                 self._restrict_votes(witness)
@@ -148,6 +153,17 @@ class LogLossDetector:
             return Witness._make([int(fields[name]) for name in Witness._fields])
         except (ValueError, TypeError, KeyError, OverflowError):
             return None
+
+    def _check_origin(self, witness: Witness) -> None:
+        """Only an operator knows which history is the current one, so nothing is repaired."""
+        origins = {self.origin(), witness.origin}
+        if len(origins) > 1 and UNKNOWN not in origins:
+            raise BadDataDirectory(
+                f"the cluster was restored or created again, and either this member or member"
+                f" {witness.member:x} has files from before that. If it is this one, move its data"
+                " directory away, and start it with --initial-cluster-state=existing. Otherwise,"
+                " stop all former members first"
+            )
 
     def _check_received(self, witness: Witness) -> None:
         term, last = self.raft.term, self.raft.log.last_index()

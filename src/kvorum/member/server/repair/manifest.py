@@ -72,6 +72,10 @@ class Facts(NamedTuple):
     """Set until a rebuild from the log has finished. The database is incomplete until then."""
     disputed_with: list[int] | None = None
     """The members whose records differed at the last scrub, if no majority showed who is right."""
+    forked_from: list[int] | None = None
+    """The voters that have committed other entries than this member."""
+    max_learners: list[int] | None = None
+    """All values of ``--max-learners`` that the member has run with."""
     can_undo_rebuild: bool = False
     """Whether the last rebuild has set a database aside, as opposed to finding none."""
     converted: bool = False
@@ -81,6 +85,11 @@ class Facts(NamedTuple):
     last_fault: str = Fault.NONE
     last_repair: float = 0.0
     last_scrub: float = 0.0
+
+    def can_replay(self, max_learners: int) -> bool:
+        """Whether applying the whole log again, with this setting, leads to the same database. As
+        in etcd, the result of adding a learner depends on the member's own limit."""
+        return self.log_is_complete and set(self.max_learners or ()) <= {max_learners}
 
 
 class Manifest:

@@ -34,7 +34,7 @@ from kvorum.member.raft.codec import decode_snapshot
 from kvorum.member.raft.types import NONE, HardState, Snapshot, SnapshotMetadata
 from kvorum.member.server.apply.meta import CONSISTENT_INDEX
 from kvorum.member.server.errors import BadDataDirectory, LostLog
-from kvorum.member.server.repair.applied_file import AppliedFile
+from kvorum.member.server.repair.applied_file import AppliedFile, check_log_end
 from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.server.repair.peer_requests import NOT_KVORUM, PeerClient
 from kvorum.member.server.repair.records import MAX_BATCH, request_records
@@ -71,6 +71,7 @@ class DatabaseReplacer:
 
     def __init__(self, config: ServerConfig, manifest: Manifest) -> None:
         self._manifest = manifest
+        self._max_learners = config.max_learners
         self._applied_file = AppliedFile(config.member_dir)
         self._database = Path(config.snap_dir) / FILE_NAME
         self._quarantined = self._database.with_name(FILE_NAME + QUARANTINE_SUFFIX)
@@ -89,7 +90,7 @@ class DatabaseReplacer:
         last, applied = self._start.index + len(self._log.entries), applied_index(self._database)
         if applied > last:
             raise LostLog(f"it ends at entry {last}, but entry {applied} was applied")
-        self._applied_file.check_log(last)
+        check_log_end(last, self._manifest, self._applied_file)
 
     def removed_members(self) -> set[MemberID]:
         """Return the members that were removed according to the log and its snapshot."""
@@ -154,7 +155,7 @@ class DatabaseReplacer:
         A database that differs from the others is not rebuilt, because its log may be the cause.
         """
         facts = self._manifest.facts
-        if not facts.log_is_complete or facts.fault == Fault.DIVERGED:
+        if not facts.can_replay(self._max_learners) or facts.fault == Fault.DIVERGED:
             return False
         try:
             check_history(self._wal.directory)

@@ -31,6 +31,7 @@ from kvorum.member.server.consensus.reads import LinearizableReads
 from kvorum.member.server.errors import BadDataDirectory, DivergedDatabase, IncompleteLog
 from kvorum.member.server.repair import advice, comparison, log_loss, records, rejoin, serve_db
 from kvorum.member.server.repair.checkpoints import Checkpoint, Checkpoints
+from kvorum.member.server.repair.history import History
 from kvorum.member.server.repair.majority import Outcome, Verdict
 from kvorum.member.server.repair.manifest import Manifest
 from kvorum.member.server.repair.peer_requests import PeerClient
@@ -74,6 +75,7 @@ class RepairService:
     members: MemberChanges
     host: PeerHost
     checkpoints: Checkpoints
+    history: History
     records: records.RecordRepairer
     peers: PeerClient
     tasks: Tasks
@@ -126,6 +128,8 @@ class RepairService:
             self.scrubber.request()
 
     def _connect(self) -> None:
+        self.log_loss.origin = lambda: self.history.origin
+        self.comparison.forked = set(map(MemberID, self.manifest.facts.forked_from or ()))
         self.raft.intake.heard = self.log_loss.record
         self.store.backend.on_corruption = self._report_corruption
         self.records.is_blocking = lambda: self.raft.blocked_by is not None
@@ -330,7 +334,9 @@ class RepairService:
             lg.warn("cannot record the member list in the manifest", error=error)
 
     def _can_rebuild(self) -> bool:
-        return self.manifest.facts.log_is_complete and self._has_first_segment()
+        return (
+            self.manifest.facts.can_replay(self.config.max_learners) and self._has_first_segment()
+        )
 
     def _has_first_segment(self) -> bool:
         return list_segments(Path(self.config.wal_path))[0].sequence == 0
@@ -408,6 +414,8 @@ class RepairService:
         if verdict.outcome in (Outcome.OUTVOTED, Outcome.DISPUTED):
             await asyncio.sleep(CONFIRM_SECONDS)
             verdict = await self.comparison.compare()
+        with suppress(OSError):  # the other side remembers it, too
+            self.manifest.update(forked_from=sorted(self.comparison.forked) or None)
         before, self._compared = self._compared, verdict
         if verdict.is_unanimous and not before.is_unanimous and self.manifest.facts.is_copy:
             self.scrubber.request()  # which can confirm the copy now
@@ -423,7 +431,8 @@ class RepairService:
     def _act(self, before: Verdict, verdict: Verdict) -> None:
         members = self.cluster.members
         names = ", ".join(members[id].name for id in sorted(verdict.differing) if id in members)
-        if verdict.outcome is Outcome.OUTVOTED:
+        # After a fork, this member may be the only one with some acknowledged writes.
+        if verdict.outcome is Outcome.OUTVOTED and not self.comparison.forked:
             why = f"this member's data differs from that of the majority ({names})"
             self.failed(DivergedDatabase(why))
             return

@@ -25,7 +25,7 @@ from typing import Final
 from kvorum.common.config import ServerConfig
 from kvorum.common.log import get_logger
 from kvorum.common.types import MemberID
-from kvorum.member.backend import FILE_NAME, CorruptError
+from kvorum.member.backend import FILE_NAME, CorruptError, pages
 from kvorum.member.backend.check import CorruptRecords, check_file
 from kvorum.member.membership import ClusterMember, quorum
 from kvorum.member.peer.http_client import HttpClient
@@ -35,6 +35,7 @@ from kvorum.member.server.errors import (
     LostLog,
     RolledBackLog,
     SuspectDatabase,
+    UnrelatedLog,
 )
 from kvorum.member.server.repair import advice, rejoin
 from kvorum.member.server.repair.force_flag import forces_new_cluster
@@ -282,12 +283,12 @@ class _Repair:
     def _assess_database(self) -> advice.Remains:
         database = Path(self.config.snap_dir) / FILE_NAME
         is_rolled_back = isinstance(self.damage, RolledBackLog)
-        if is_rolled_back:
-            has_content = applied_index(database) > 0
-            if not self._urls and (has_content or self.manifest.facts.log_is_complete):
-                return advice.Remains.OLD_LOG
-            if not has_content:
-                return advice.Remains.NOTHING
+        has_content = applied_index(database) > 0 or not pages.SUPPORTED
+        can_replay = self.manifest.facts.can_replay(self.config.max_learners)
+        if is_rolled_back and not self._urls and (has_content or can_replay):
+            return advice.Remains.OLD_LOG
+        if isinstance(self.damage, UnrelatedLog):
+            return advice.Remains.NOTHING
         try:
             check_file(database, records=True)
         except CorruptError as error:
@@ -297,7 +298,7 @@ class _Repair:
             return advice.Remains.NOTHING
         if isinstance(self.damage, SuspectDatabase):
             return advice.Remains.SUSPECT_RECORDS
-        if isinstance(self.damage, DamagedDatabase):
+        if isinstance(self.damage, DamagedDatabase) or not has_content:
             return advice.Remains.NOTHING
         fault = self.manifest.facts.fault
         if fault in (Fault.SUSPECT, Fault.DIVERGED):

@@ -1,0 +1,109 @@
+"""Tells apart the histories that a cluster has before and after a restore.
+
+A restore with the usual flags keeps the IDs of the cluster and its members, and starts again at
+term 1. Files from before it then have plausible indexes and terms, and Raft would even prefer them.
+So each database records which history it belongs to:
+
+- The *origin* is the checksum of the history's first request, which has a random ID. It is the same
+  on all members, and a starting member compares it with the others (`log_loss`).
+- The checksum of the last applied entry ties the database to its log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from kvorum.common.types import Index
+from kvorum.member.backend.bucket import HISTORY, Bucket
+from kvorum.member.raft.log import RaftLog
+from kvorum.member.raft.types import NO_LIMIT, Entry
+from kvorum.member.server.apply.meta import MetaBackend
+from kvorum.member.server.consensus.applied import Applied
+from kvorum.member.server.consensus.raftnode import LogApplier
+from kvorum.member.server.errors import UnrelatedLog
+
+UNKNOWN: Final = 0
+"""The origin of a database that came from etcd after its first request."""
+_PENDING: Final = -1
+"""The origin until the first request is applied."""
+_ENTRY_END_BYTES: Final = 64
+"""How much of each end of an entry is read. The ID of its request is at one of them."""
+
+
+class _Row(NamedTuple):
+    """What the database stores. ``applied`` is 0 if the entry's checksum is unknown."""
+
+    origin: int = UNKNOWN
+    applied: int = 0
+    checksum: int = 0
+
+
+def checksum_of(entries: Sequence[Entry]) -> int:
+    """Return a checksum that tells these entries from those of another history. It ignores term 1,
+    whose entries each founding member encodes itself."""
+    checksum = 0
+    for entry in entries:
+        if entry.term > 1:
+            ends = entry.data[:_ENTRY_END_BYTES] + entry.data[-_ENTRY_END_BYTES:]
+            checksum = crc32(b"%d %b" % (entry.term, ends), checksum)
+    return checksum
+
+
+def check_last_entry(backend: MetaBackend, entry: Entry) -> None:
+    """Raise UnrelatedLog if the database has applied another entry in place of this one."""
+    row = _read(backend)
+    if row.applied == entry.index and row.checksum != checksum_of([entry]):
+        raise UnrelatedLog(
+            f"entry {entry.index} of the log is not the one that the database has applied: one of"
+            " them is from before a restore or a rollback. If you can, put the right file back"
+        )
+
+
+def _read(backend: MetaBackend) -> _Row:
+    return _Row(*map(int, (backend.get(Bucket.META, HISTORY) or b"").split()))
+
+
+class History:
+    """A subscriber of applied batches, which keeps the row of a running member."""
+
+    def __init__(self, log: RaftLog, applier: LogApplier, backend: MetaBackend) -> None:
+        self._log = log
+        self._applier = applier
+        self._backend = backend
+        self.restore()
+
+    @property
+    def origin(self) -> int:
+        """The origin, or `UNKNOWN`."""
+        return max(self._origin, UNKNOWN)
+
+    def restore(self) -> None:
+        self._index = index = self._applier.index
+        # A restored database may still have the row of the former history.
+        is_new = not index or self._log.term(index) == 1
+        self._origin = _PENDING if is_new else _read(self._backend).origin
+
+    def applied(self, batch: Applied) -> None:
+        if self._origin != _PENDING:
+            return
+        first, self._index = Index(self._index + 1), batch.index
+        if first < self._log.first_index():
+            self._origin = UNKNOWN  # a snapshot is about to replace these entries
+            return
+        for entry in self._log.slice(first, Index(batch.index + 1), NO_LIMIT):
+            if entry.term > 1 and entry.data:
+                self._origin = 1 + checksum_of([entry])
+                return
+
+    def save(self) -> None:
+        """Add the row to the transaction that the backend is about to commit."""
+        index, log, row = self._applier.index, self._log, _Row(self._origin)
+        if log.first_index() <= index <= log.last_index():
+            row = _Row(self._origin, index, checksum_of(log.slice(index, Index(index + 1), 0)))
+        elif (stored := _read(self._backend)).applied == index:
+            row = stored._replace(origin=self._origin)
+        value = b"%d %d %d" % row
+        if value != self._backend.get(Bucket.META, HISTORY):
+            self._backend.put(Bucket.META, HISTORY, value)
