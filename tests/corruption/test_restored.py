@@ -30,11 +30,11 @@ def restore_all(cluster: list[Member], abandoned_writes: int) -> None:
             f"--initial-advertise-peer-urls={member.peer_url}",
         ]
         assert run_tool(["kvorumutl", "snapshot", "restore", backup, *flags], {}).code == 0
-    start_all(cluster)
 
 
 def test_a_member_from_before_the_restore_does_not_take_part(three: list[Member]) -> None:
     restore_all(three, 10)
+    start_all(three)
     call(three[0], PUT, key=key(MANY))
     agree(three, MANY + 1)
     victim = three[2]
@@ -56,6 +56,7 @@ def test_one_file_from_before_the_restore_is_refused(
     """In both cases, the log is longer than the database, as after a crash."""
     [member] = filled_cluster([members(kvorum)])
     restore_all([member], 10)
+    member.start()
     for _ in range(later_writes):
         call(member, PUT, key=b"later")
     member.stop()
@@ -65,3 +66,13 @@ def test_one_file_from_before_the_restore_is_refused(
     explanation = refusal(member)
     assert "is not the one that the database has applied" in explanation
     assert "To continue, restore a backup" in explanation
+
+
+def test_the_former_log_is_not_replayed_on_a_backup(members: MemberFactory, kvorum: Path) -> None:
+    """This is also what a restore without the member's --wal-dir leads to."""
+    [member] = filled_cluster([members(kvorum)])
+    restore_all([member], 10)
+    [log] = member.wal_files()
+    shutil.copy(member.folder / "former" / log.relative_to(member.data_dir), log)
+    member.spawn()
+    assert "the log is from before that" in refusal(member)

@@ -58,9 +58,10 @@ def _take_seat(copy: LocalCopy) -> str:
 
         found_together(copy, copy.state.charter)
     if copy.state.stage is CopyStage.MEMBER:
+        if not copy.has_log():
+            wait_for_majority(copy)
         if copy.has_log():
             return f"{copy.state.name}={peer_url_of(copy.address)}"  # the log has the others
-        wait_for_majority(copy)
     copy.enter(CopyStage.SPARE)
     cluster = wait_for_seat(copy)
     copy.enter(CopyStage.MEMBER)

@@ -48,7 +48,10 @@ def wait_for_majority(copy: LocalCopy) -> None:
     """Return once the cluster serves without this copy, whose log is missing. Until then, the rest
     of its files may be all that is left, and an operator may put the log back."""
     while not copy.members_from(copy.serving(copy.look_around())):
-        copy.programs.waits(no_majority(copy))
+        copy.programs.waits(
+            f"{no_majority(copy)}. This copy's log is missing: if you put it back, restart"
+            " the program"
+        )
         time.sleep(2 * HURRY)
 
 

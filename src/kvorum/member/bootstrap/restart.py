@@ -44,6 +44,7 @@ from kvorum.member.server.errors import (
     BadDataDirectory,
     DamagedDatabase,
     LostLog,
+    UnrelatedLog,
 )
 from kvorum.member.server.repair.applied_file import AppliedFile, check_log_end
 from kvorum.member.server.repair.force_flag import forces_new_cluster, record_force_flag
@@ -310,6 +311,13 @@ def _check_agreement(config: ServerConfig, found: _Found, applied: Index) -> Non
     if applied > start:
         with as_damage(found.backend):
             check_last_entry(found.backend, found.log.entries[applied - start - 1])
+            # Keys in term 1 come from a backup, and the log of a restore starts with a snapshot.
+            is_restored = read_applied(found.backend)[1] == 1 and found.backend.count_revisions()
+        if is_restored and last > applied:
+            raise UnrelatedLog(
+                "the database was just restored, but the log is from before that. If the member"
+                " has a --wal-dir, pass it to the restore, too"
+            )
     # As in etcd, the checksum of a record does not cover its type. An entry that is taken for a
     # hard state has its index as the commit index, and its type as the term.
     entries, state = found.log.entries, found.log.hard_state

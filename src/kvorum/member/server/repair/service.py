@@ -174,7 +174,8 @@ class RepairService:
 
     def _is_in_doubt(self) -> bool:
         is_unverified = self.checkpoints.on_checkpoint is not None
-        return self._is_stopped or is_unverified or self._disputed_since is not None
+        is_disputed = self._disputed_since is not None or bool(self.comparison.forked)
+        return self._is_stopped or is_unverified or is_disputed
 
     # Starting and stopping
 
