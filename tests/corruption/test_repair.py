@@ -6,7 +6,9 @@ from __future__ import annotations
 import json
 import os
 import random
+import re
 import subprocess
+import sys
 from collections.abc import Callable
 from contextlib import closing, suppress
 from http.client import HTTPConnection
@@ -29,6 +31,7 @@ from crash.damage import LogFile
 from support.member import OURS, Member, MemberFactory, start_cluster
 from support.rpc import (
     DELETE_RANGE,
+    HASH_KV,
     MEMBER_LIST,
     PUT,
     RANGE,
@@ -40,6 +43,8 @@ from support.wait import wait_for
 
 from kvorum.client import Client as Db
 from kvorum.common.errors import Code, DamagedRecord, DamagedResponse
+from kvorum.member.mvcc.revision import REV_KEY_LEN, rev_key
+from kvorum.member.server.repair.manifest import Manifest
 
 
 def test_other_members_replace_what_the_disk_has_changed(three: list[Member]) -> None:
@@ -291,3 +296,20 @@ def test_nobody_can_replace_a_member_that_runs(three: list[Member]) -> None:
         status, why = ask("POST", "/kvorum/rejoin", cluster)
         assert (status, b"is running" in why) == (503, True)
         assert len(client.call(MEMBER_LIST).members) == 3
+
+
+def test_a_record_whose_revision_has_another_length_is_repaired(three: list[Member]) -> None:
+    """No other member can have such a revision, so asking them for it would never end."""
+    victim = three[2]
+    victim.stop()
+    Manifest(victim.data_dir / "member").update(log_is_complete=False)
+    write_index(victim.start())
+    with victim.database().open("r+b") as file:
+        # In LMDB, the length of a key directly precedes it.
+        node = REV_KEY_LEN.to_bytes(2, sys.byteorder) + rev_key(30, 0)
+        for found in re.finditer(re.escape(node), file.read()):
+            os.pwrite(file.fileno(), (REV_KEY_LEN + 2).to_bytes(2, sys.byteorder), found.start())
+    with suppress(RpcFailed):
+        call(victim, HASH_KV)
+    wait_for(lambda: "replaced the damaged database" in victim.log_text(), "the repair")
+    agree(three)

@@ -62,6 +62,10 @@ class _Waiter(NamedTuple):
     done: Callable[[bool], None]
 
 
+def _is_well_formed(rev: bytes) -> bool:
+    return len(rev) - REV_KEY_LEN in (0, 1)  # a tombstone has one more byte
+
+
 async def request_records(
     peers: PeerClient, name: str, urls: Iterable[str], batch: list[bytes]
 ) -> Copies:
@@ -153,6 +157,9 @@ class RecordRepairer:
         if len(self.damaged) > MAX_DAMAGED:
             raise self._replacement(f"more than {MAX_DAMAGED} records are damaged")
         batch = list(islice(self.damaged, MAX_BATCH))
+        # Otherwise, the others would reject the whole batch, or seem to be behind for ever.
+        if self._cluster.others() and not all(map(self._is_possible, batch)):
+            raise self._replacement("the revision of a record is damaged")
         responses = await self._fetch(batch)
         # A compaction, or a database from the leader, also ends the damage.
         missing = [rev for rev in batch if self._backend.is_damaged(rev)]
@@ -171,6 +178,10 @@ class RecordRepairer:
         if is_on_etcd or self._must_replace(absent.intersection(missing), is_lost=is_lost):
             raise self._replacement(f"{CorruptRecord(missing)}, and no other member sent a copy")
         return set(missing) if is_lost else set()
+
+    def _is_possible(self, rev: bytes) -> bool:
+        """Whether this member can have written a record with this revision."""
+        return _is_well_formed(rev) and main_of(rev) <= self._store.rev
 
     def _must_replace(self, absent: set[bytes], *, is_lost: bool) -> bool:
         """Whether to stop and replace the database, because single records cannot be repaired. A
@@ -239,7 +250,7 @@ class RecordRepairer:
         """Send another member the intact records that it requests, with their checksums."""
         try:
             wanted = list(map(bytes.fromhex, parse_json(request.body)[:MAX_BATCH]))
-            if not all(len(rev) - REV_KEY_LEN in (0, 1) for rev in wanted):
+            if not all(map(_is_well_formed, wanted)):
                 raise ValueError
         except (ValueError, TypeError, KeyError):
             return text_response(400, "not a list of revisions")
