@@ -43,8 +43,8 @@ def search(
     fault: Fault, seed: int, means: Means, folder: Path, *, seconds: float = WITHIN
 ) -> tuple[Finding | None, float]:
     """Return what shows the fault, and the seconds until it was first seen, which excludes its
-    confirmation on fresh members. There is nothing if time is
-    over, or after `MOST` requests. What members without the fault do as well does not count."""
+    confirmation on fresh members. There is nothing if time is over, or after `MOST` requests. What
+    members without the fault do as well does not count."""
     door = DOORS[fault.door]
     clean = Worlds(door.world, folder / "clean", means)
     clean.fresh()  # files that take long to prepare are there from now on

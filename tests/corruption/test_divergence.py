@@ -264,6 +264,7 @@ def test_a_majority_that_has_lost_writes_is_noticed(
     witness.spawn()
     wait_for_alarm(behind)
     assert not list(witness.data_dir.glob("**/*.damaged"))
+    wait_for(lambda: Manifest(behind.data_dir / "member").facts.forked_from, "a record of the fork")
 
 
 def test_a_copy_of_wrong_data_does_not_outvote_the_right_data(three: list[Member]) -> None:

@@ -27,6 +27,8 @@ from kvorum.member.server.repair.log_loss import LogLossDetector
 from kvorum.member.server.repair.majority import Outcome
 from kvorum.member.server.repair.table_digest import TableDigest
 
+pytestmark = pytest.mark.plain  # compiled classes reject the fake network
+
 IDS = [MemberID(number) for number in (1, 2, 3)]
 
 

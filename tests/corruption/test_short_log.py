@@ -103,7 +103,7 @@ def test_the_tools_notice_that_both_files_were_rolled_back(
     assert "the database is older than" in migrated.errors
 
 
-def test_a_damaged_file_accuses_no_log(tmp_path: Path) -> None:
+def test_a_damaged_applied_file_is_ignored(tmp_path: Path) -> None:
     file = AppliedFile(str(tmp_path))
     file.record([(Bucket.META, {CONSISTENT_INDEX: (1234).to_bytes(8, "big")})])
     intact = file.path.read_bytes()

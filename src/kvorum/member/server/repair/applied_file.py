@@ -5,7 +5,7 @@ database has applied later entries. If the database is lost or outdated, too, re
 would silently drop acknowledged writes. This file takes the database's place as the evidence.
 
 It is written after each commit, and never synced. A power failure can only make it older or
-invalid, which loses the evidence, but never accuses an intact log.
+invalid, which loses the evidence, but never makes an intact log look short.
 """
 
 from __future__ import annotations

@@ -74,7 +74,7 @@ class LogLossDetector:
     ignored: frozenset[MemberID] = frozenset()
     origin: Callable[[], int] = lambda: UNKNOWN
     _received: dict[MemberID, _Received] = field(default_factory=dict)
-    _has_caught_up: bool = False
+    has_caught_up: bool = False
 
     def record(self, message: Message) -> None:
         """Remember what another member had on its disk when it sent a message."""
@@ -132,7 +132,7 @@ class LogLossDetector:
                 continue
             self._check_origin(witness)
             self._check_received(witness)
-            if not self._has_caught_up:
+            if not self.has_caught_up:
                 self._restrict_votes(witness)
 
     async def check_owner(self, urls: Iterable[str]) -> None:
@@ -235,5 +235,5 @@ class LogLossDetector:
     def lift_restriction(self) -> None:
         """Vote by Raft's usual rules again. Call this once the member has caught up with a
         leader."""
-        self._has_caught_up = True
+        self.has_caught_up = True
         self.raft.min_last_entry = EntryID(Term(0), Index(0))

@@ -157,7 +157,7 @@ class RecordRepairer:
         if len(self.damaged) > MAX_DAMAGED:
             raise self._replacement(f"more than {MAX_DAMAGED} records are damaged")
         batch = list(islice(self.damaged, MAX_BATCH))
-        # Otherwise, the others would reject the whole batch, or seem to be behind for ever.
+        # Otherwise, the others would reject the whole batch, or seem to be behind forever.
         if self._cluster.others() and not all(map(self._is_possible, batch)):
             raise self._replacement("the revision of a record is damaged")
         responses = await self._fetch(batch)

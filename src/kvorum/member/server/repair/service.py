@@ -112,7 +112,6 @@ class RepairService:
         self._disputed_since: float | None = None
         self._blocked_since: float | None = None
         self._is_stopped = self._is_checking_founder = self._is_dispute_resumed = False
-        self._is_starting = True
         self._moved: dict[MemberID, str] = {}
         """The members that have connected from other URLs than those in the member list."""
         self._connect()
@@ -204,7 +203,7 @@ class RepairService:
             if self._is_lone_founder() and not self._is_checking_founder:
                 self._is_checking_founder = True
                 self._spawn(self._check_founder(urls[0]))
-        elif self._is_starting and urls[0] not in member.peer_urls and id not in self._moved:
+        elif not (self.log_loss.has_caught_up or urls[0] in member.peer_urls or id in self._moved):
             self._moved[id] = urls[0]
             self._spawn(self.log_loss.check([urls[0]]))
 
@@ -246,7 +245,6 @@ class RepairService:
                 if self._loop.time() >= explain_at:
                     explain_at = self._loop.time() + EXPLAIN_INTERVAL_SECONDS
                     self.log_loss.explain_restriction()
-        self._is_starting = False
         self.log_loss.lift_restriction()
 
     async def _run(self, published: asyncio.Event, on_ready: Callable[[], None]) -> None:
@@ -415,12 +413,14 @@ class RepairService:
         if verdict.outcome in (Outcome.OUTVOTED, Outcome.DISPUTED):
             await asyncio.sleep(CONFIRM_SECONDS)
             verdict = await self.comparison.compare()
-        with suppress(OSError):  # the other side remembers it, too
-            self.manifest.update(forked_from=sorted(self.comparison.forked) or None)
         before, self._compared = self._compared, verdict
         if verdict.is_unanimous and not before.is_unanimous and self.manifest.facts.is_copy:
             self.scrubber.request()  # which can confirm the copy now
         self._act(before, verdict)
+        forked = sorted(self.comparison.forked) or None
+        if forked != self.manifest.facts.forked_from:
+            with suppress(OSError):  # the other side remembers it, too
+                await asyncio.to_thread(lambda: self.manifest.update(forked_from=forked))
 
     def _scrubbed(self, verdict: Verdict) -> None:
         before = self._hashed
