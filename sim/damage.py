@@ -241,13 +241,17 @@ class Damage:
             self._replace_victim()
         for member in cluster.members:
             if "--from=COPY` there" in member.refusal:
-                self._give_records(member)
+                member.refusal = ""
+                self._copy_records(member, cluster.members)
+            elif "If they cannot start either" in member.refusal:
+                member.refusal = ""
+                for source in cluster.members:
+                    self._copy_records(source, [member])
 
-    def _give_records(self, source: Member) -> None:
-        """Do what ``kvorumutl salvage --from`` does, on all other members."""
-        source.refusal = ""
-        copies = _trees(source.disk.root, FILE_NAME)[b"key"].items
-        for member in self._cluster.members:
+    def _copy_records(self, source: Member, targets: list[Member]) -> None:
+        """Do what ``kvorumutl salvage --from`` does, on each of the targets."""
+        copies = _trees(source.disk.root, FILE_NAME).get(b"key", Tree({})).items
+        for member in targets:
             records = _trees(member.disk.root, FILE_NAME).get(b"key", Tree({})).items
             damaged = [rev for rev, stored in records.items() if not is_sound(rev, stored)]
             intact = {rev: copies[rev] for rev in damaged if is_sound(rev, copies.get(rev, b""))}

@@ -35,6 +35,9 @@ def set_up(cluster: Cluster) -> None:
         cluster.begin({"joined": 1, "forced": 3}.get(origin, plan.members))
     if scenario is None:
         return
+    # Each lost proposal would cost a request timeout, and there is no bound on how many are lost.
+    weather = cluster.network.weather
+    loss, weather.loss = weather.loss, 0.0
     _wait_until_serving(cluster)
     if origin == "forced":
         _force_new_cluster(cluster)
@@ -44,6 +47,7 @@ def set_up(cluster: Cluster) -> None:
         _join(cluster, is_learner=False)
     if scenario.role == "learner":
         _join(cluster, is_learner=True)
+    weather.loss = loss
 
 
 def _wait(cluster: Cluster, until: Callable[[], bool]) -> None:

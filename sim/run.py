@@ -230,6 +230,7 @@ class Run:
             cluster.restart(member)
         self._wait(lambda: self._has_refused() or (self._is_healed() and self._is_repaired()))
         if self._has_refused():
+            self._finish_requests()
             return
         if not self._is_healed() or not self._is_repaired():
             self._complain(f"no recovery {HEALING} s after all has healed: {self._where()}")
@@ -247,6 +248,12 @@ class Run:
         self._wait(self._is_calm)
         if not self._is_calm():
             self._complain(f"no calm {HEALING} s after the last request: {self._where()}")
+
+    def _finish_requests(self) -> None:
+        """A request is only recorded when it ends, but may have taken effect before that."""
+        for client in self.clients:
+            client.stopped = True
+        self._wait(lambda: not any(client.busy for client in self.clients))
 
     def _check_lag(self) -> None:
         """Nobody is far behind, though the clients go on."""
