@@ -256,6 +256,8 @@ class _Repair:
                 if not quorum.healthy_to_add(staying, running_ids.__contains__):
                     why += f"{start_others} If they are permanently lost, remove them first. "
                 return why + advice.replace_member(self.config, view)
+        if remains is advice.Remains.MOST_RECORDS:
+            start_others += f" {advice.copy_records(self.config)}"
         for view in self._views:
             # Even a learner has more than a backup.
             if running := self._running(sorted(view.members, key=lambda one: one.is_learner)):
@@ -269,8 +271,6 @@ class _Repair:
             )
         if not obstacles:
             return f"No other member has a copy. {loss}"
-        if remains is advice.Remains.MOST_RECORDS:
-            start_others += f" {advice.copy_records(self.config)}"
         return (
             f"{why}{start_others} Only if they are permanently lost, continue with this member"
             f" alone. {loss}"
