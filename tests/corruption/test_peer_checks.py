@@ -17,6 +17,8 @@ from kvorum.member.backend import Backend
 from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.peer.http_client import HttpReply
 from kvorum.member.raft.config import Config
+from kvorum.member.raft.core import Raft
+from kvorum.member.raft.election import on_vote_request
 from kvorum.member.raft.rawnode import RawNode
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import Entry, HardState, Message, MsgType
@@ -37,11 +39,12 @@ class Network:
 
     def __init__(self) -> None:
         self.running: dict[str, Node] = {}
+        self.etcd: set[str] = set()
 
     async def request(self, urls: list[str], path: str) -> HttpReply | None:
         node: Any = self.running.get(urls[0])
         if node is None:
-            return None
+            return HttpReply(404, {}, b"") if urls[0] in self.etcd else None
         handler = node.comparison if path.startswith(comparison.PATH) else node.log_loss
         response = handler.handle(HttpRequest("GET", path, "", [], b"", "1.1"))
         return HttpReply(response.status, {}, response.body)
@@ -141,6 +144,31 @@ async def test_a_log_must_have_its_vote_unless_a_restore_has_made_it_up(term: in
     Node(network, 1, [1], term=term).log_loss.raft.vote = IDS[1]
     with pytest.raises(LostLog) if term > 1 else nullcontext():
         await Node(network, 2, [1], term=term).log_loss.check(["1"])
+
+
+def grants_pre_vote(raft: Raft) -> bool:
+    request = Message(MsgType.PRE_VOTE, raft.id, IDS[1], Term(2), log_term=Term(1), index=Index(1))
+    on_vote_request(raft, request)
+    return not raft.msgs_after_append.pop().reject
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("third", ["has moved", "runs etcd", "is down"])
+async def test_a_starting_member_abstains_until_each_voter_has_responded(third: str) -> None:
+    network = Network()
+    detector, *_ = [Node(network, id, [1], term=1).log_loss for id in IDS]
+    network.running["new"] = network.running.pop("3")
+    detector.wait_for_voters()
+    await detector.check(["2", "3"])
+    assert not grants_pre_vote(detector.raft)
+    if third == "has moved":
+        await detector.check(["new"])
+    elif third == "runs etcd":
+        network.etcd.add("3")
+        await detector.check(["3"])
+    else:
+        detector.stop_waiting()
+    assert grants_pre_vote(detector.raft)
 
 
 def test_peer_urls_are_no_reason_to_stop_a_cluster(tmp_path: Path) -> None:

@@ -126,9 +126,13 @@ def test_a_member_asks_a_witness_that_has_moved(three: list[Member]) -> None:
     id, witness.peer_port = call(witness, STATUS).header.member_id, free_port()
     call(rolled_back, rpc_of("Cluster", "MemberUpdate"), ID=id, peerURLs=[witness.peer_url])
     witness.stop()
+    # As a follower that does not campaign, it only reveals its URL when it opens a stream.
+    witness.flags.append("--election-timeout=50000")
     witness.start()
     call(leader_first([rolled_back, witness])[0], rpc_of("Maintenance", "MoveLeader"), targetID=id)
     call(witness, PUT, key=b"late")
+    former_leader = call(rolled_back, STATUS).header.member_id
+    call(witness, rpc_of("Maintenance", "MoveLeader"), targetID=former_leader)
     rolled_back.kill()
     copy_folder(rolled_back.folder / "older", rolled_back.data_dir)
     rolled_back.spawn()

@@ -152,7 +152,7 @@ class PeerService:
         return text_response(412, refusal.text)
 
     def _meet(self, headers: Mapping[str, str]) -> None:
-        """Remember the sender if it is not a peer, so that raft can respond to it."""
+        """Report the sender, and remember it if it is not a peer, so that raft can respond."""
         found = handshake.sender_of(headers)
         if found is None or self._ctx.host.is_removed(found[0]):
             return
@@ -296,6 +296,7 @@ class PeerService:
                 **cluster,
             )
             return text_response(412, "to field mismatch")
+        self._meet({**headers, "x-server-from": last})  # its URLs may have changed
         return peer
 
     def _attach(

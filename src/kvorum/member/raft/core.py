@@ -71,6 +71,9 @@ class Raft:
         # This member does not help to elect a candidate, including itself, whose log ends before
         # this entry. It is set if the member may have lost entries that other members have.
         self.min_last_entry = EntryID(Term(0), NO_INDEX)
+        # While this is set, the member neither votes nor campaigns, because it is still finding out
+        # whether it has lost entries.
+        self.is_abstaining = False
         # Messages that can be sent immediately, without waiting for the disk.
         self.msgs: list[Message] = []
         # Messages that wait until everything that is currently unstable is durable. A leader sends
@@ -214,12 +217,16 @@ class Raft:
 
     def promotable(self) -> bool:
         """Whether this member can campaign: it must be a voter, not be waiting for a snapshot to be
-        stored, and have ``min_last_entry``."""
+        stored, not be abstaining, and have ``min_last_entry``."""
         # A removed member has no progress.
         own = self.tracker.progress.get(self.id)
         if own is None or own.is_learner or self.log.unstable_snapshot is not None:
             return False
-        return self.log.last_id() >= self.min_last_entry
+        return self.may_elect(self.log.last_id())
+
+    def may_elect(self, last: EntryID) -> bool:
+        """Whether what this member may have lost allows a vote for a log that ends at ``last``."""
+        return not self.is_abstaining and last >= self.min_last_entry
 
     def committed_in_term(self) -> bool:
         """Whether an entry of the current term is committed.

@@ -157,7 +157,7 @@ def on_vote_request(r: Raft, m: Message) -> None:
     )
     response = _RESPONSE[m.type]
     last = EntryID(m.log_term, m.index)
-    if not (may_vote and r.log.is_up_to_date(last) and last >= r.min_last_entry):
+    if not (may_vote and r.log.is_up_to_date(last) and r.may_elect(last)):
         r.logger.info(describe_request(r, m, "rejected"))
         # The rejection carries this member's term. If that is newer than the candidate's term, it
         # makes the candidate a follower.

@@ -10,6 +10,8 @@ See "Protocol-Aware Recovery for Consensus-Based Storage" (Alagappan et al., FAS
 - A leader sends entries before they are on its own disk, so lacking those is normal after a crash.
   But they may have been committed with its help. So the member does not vote for any candidate that
   lacks them, including itself.
+- A voter that does not respond may have a URL that this member has forgotten. So the member
+  abstains from elections until that voter has had time to connect.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from kvorum.member.raft.core import Raft
 from kvorum.member.raft.types import NONE, EntryID, Message, MsgType
 from kvorum.member.server.errors import BadDataDirectory, LostLog
 from kvorum.member.server.repair.history import UNKNOWN
-from kvorum.member.server.repair.peer_requests import PeerClient, json_of, json_response
+from kvorum.member.server.repair.peer_requests import NOT_KVORUM, PeerClient, json_of, json_response
 
 PATH: Final = "/kvorum/acknowledgements/"
 """Followed by the ID of the member that asks, in hex."""
@@ -74,6 +76,7 @@ class LogLossDetector:
     ignored: frozenset[MemberID] = frozenset()
     origin: Callable[[], int] = lambda: UNKNOWN
     _received: dict[MemberID, _Received] = field(default_factory=dict)
+    _awaited: set[MemberID] = field(default_factory=set)
     has_caught_up: bool = False
 
     def record(self, message: Message) -> None:
@@ -134,6 +137,20 @@ class LogLossDetector:
             self._check_received(witness)
             if not self.has_caught_up:
                 self._restrict_votes(witness)
+            self._stop_waiting_for([MemberID(witness.member)])
+
+    def wait_for_voters(self) -> None:
+        """Abstain from elections until all other voters have responded to `check`."""
+        self._awaited = set(self.cluster.voters()) - self.ignored - {self.raft.id}
+        self.raft.is_abstaining = bool(self._awaited)
+
+    def _stop_waiting_for(self, members: Iterable[MemberID]) -> None:
+        self._awaited.difference_update(members)
+        self.raft.is_abstaining = bool(self._awaited)
+
+    def stop_waiting(self) -> None:
+        """Take part in elections, although some voters have not responded."""
+        self._stop_waiting_for(list(self._awaited))
 
     async def check_owner(self, urls: Iterable[str]) -> None:
         """Raise BadDataDirectory if this member is already running at one of its own URLs. Call
@@ -148,8 +165,11 @@ class LogLossDetector:
                 )
 
     async def _ask(self, url: str) -> Witness | None:
+        reply = await self.peers.request([url], f"{PATH}{self.raft.id:x}")
+        if reply is not None and reply.status == NOT_KVORUM:
+            self._stop_waiting_for(one.id for one in self.cluster.others() if url in one.peer_urls)
         try:
-            fields: Any = json_of(await self.peers.request([url], f"{PATH}{self.raft.id:x}"))
+            fields: Any = json_of(reply)
             return Witness._make([int(fields[name]) for name in Witness._fields])
         except (ValueError, TypeError, KeyError, OverflowError):
             return None
@@ -236,4 +256,5 @@ class LogLossDetector:
         """Vote by Raft's usual rules again. Call this once the member has caught up with a
         leader."""
         self.has_caught_up = True
+        self.stop_waiting()
         self.raft.min_last_entry = EntryID(Term(0), Index(0))

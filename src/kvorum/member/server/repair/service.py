@@ -47,6 +47,9 @@ ALARM_AFTER_SECONDS: Final = 4.0
 """How long a dispute may last before the alarm is raised. A slow member may still decide it."""
 WITNESS_INTERVAL_SECONDS: Final = 0.25
 """How often a starting member asks the others about its log while there is no leader."""
+ABSTAIN_SECONDS: Final = 1.5
+"""How long a starting member stays out of elections while another voter has not responded. A
+running member tries to connect at least once a second, and then says where it can be asked."""
 EXPLAIN_INTERVAL_SECONDS: Final = 10.0
 
 _UNKNOWN: Final = Verdict(Outcome.UNKNOWN)
@@ -112,8 +115,8 @@ class RepairService:
         self._disputed_since: float | None = None
         self._blocked_since: float | None = None
         self._is_stopped = self._is_checking_founder = self._is_dispute_resumed = False
-        self._moved: dict[MemberID, str] = {}
-        """The members that have connected from other URLs than those in the member list."""
+        self._announced: dict[MemberID, str] = {}
+        """The URL that each member gave when it connected. The member list may be older."""
         self._connect()
         self._resume_dispute()
 
@@ -186,12 +189,13 @@ class RepairService:
         # Unrelated single members with the default settings have the same ID and peer URL.
         if own is not None and self._witnesses():
             await self.log_loss.check_owner(own.peer_urls)
+        self.log_loss.wait_for_voters()
         await self.log_loss.check(self._witness_urls())
 
     def _witness_urls(self) -> list[str]:
         if self.cluster.members:
             listed = [url for other in self._witnesses() for url in other.peer_urls]
-            return [*listed, *self._moved.values()]
+            return list(dict.fromkeys([*listed, *self._announced.values()]))
         # The member has just joined, or nearly everything is lost.
         urls = self.manifest.facts.peer_urls
         return list(self.config.other_urls) if urls is None else urls
@@ -203,8 +207,8 @@ class RepairService:
             if self._is_lone_founder() and not self._is_checking_founder:
                 self._is_checking_founder = True
                 self._spawn(self._check_founder(urls[0]))
-        elif not (self.log_loss.has_caught_up or urls[0] in member.peer_urls or id in self._moved):
-            self._moved[id] = urls[0]
+        elif not (self.log_loss.has_caught_up or id in self._announced):
+            self._announced[id] = urls[0]
             self._spawn(self.log_loss.check([urls[0]]))
 
     def _witnesses(self) -> list[ClusterMember]:
@@ -219,6 +223,7 @@ class RepairService:
         self._spawn(self.records.run())
         if self.manifest.facts.is_rebuilding:
             self._spawn(self._finish_rebuild(self.raft.core.log.committed))
+        self._loop.call_later(ABSTAIN_SECONDS, self.log_loss.stop_waiting)
         self._spawn(self._watch_log(published))
         self._spawn(self._run(published, on_ready))
         self.tasks.every(self.config.tick, self._update_refusal)
@@ -245,10 +250,10 @@ class RepairService:
                 if self._loop.time() >= explain_at:
                     explain_at = self._loop.time() + EXPLAIN_INTERVAL_SECONDS
                     self.log_loss.explain_restriction()
-        self.log_loss.lift_restriction()
 
     async def _run(self, published: asyncio.Event, on_ready: Callable[[], None]) -> None:
         await self._catch_up(published)
+        self.log_loss.lift_restriction()
         self._spawn(self._replacer.finish_replacements())
         if not self.config.self_check_interval:
             on_ready()
