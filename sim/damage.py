@@ -244,9 +244,9 @@ class Damage:
                 member.refusal = ""
                 self._copy_records(member, cluster.members)
             elif "If they cannot start either" in member.refusal:
-                member.refusal = ""
                 for source in cluster.members:
-                    self._copy_records(source, [member])
+                    if source.refusal:
+                        self._copy_records(source, [member])
 
     def _copy_records(self, source: Member, targets: list[Member]) -> None:
         """Do what ``kvorumutl salvage --from`` does, on each of the targets."""

@@ -18,8 +18,8 @@ from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.peer.http_client import HttpReply
 from kvorum.member.raft.config import Config
 from kvorum.member.raft.core import Raft
-from kvorum.member.raft.election import on_vote_request
 from kvorum.member.raft.rawnode import RawNode
+from kvorum.member.raft.step import step
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import Entry, HardState, Message, MsgType
 from kvorum.member.server.errors import LostLog
@@ -148,17 +148,17 @@ async def test_a_log_must_have_its_vote_unless_a_restore_has_made_it_up(term: in
 
 def grants_pre_vote(raft: Raft) -> bool:
     request = Message(MsgType.PRE_VOTE, raft.id, IDS[1], Term(2), log_term=Term(1), index=Index(1))
-    on_vote_request(raft, request)
-    return not raft.msgs_after_append.pop().reject
+    step(raft, request)
+    return any(not response.reject for response in raft.msgs_after_append)
 
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("third", ["has moved", "runs etcd", "is down"])
-async def test_a_starting_member_abstains_until_each_voter_has_responded(third: str) -> None:
+async def test_a_starting_member_abstains_until_the_others_have_responded(third: str) -> None:
     network = Network()
     detector, *_ = [Node(network, id, [1], term=1).log_loss for id in IDS]
     network.running["new"] = network.running.pop("3")
-    detector.wait_for_voters()
+    detector.wait_for_others()
     await detector.check(["2", "3"])
     assert not grants_pre_vote(detector.raft)
     if third == "has moved":

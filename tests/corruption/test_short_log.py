@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -31,6 +32,7 @@ from kvorum.member.backend import Bucket
 from kvorum.member.server.apply.meta import CONSISTENT_INDEX
 from kvorum.member.server.repair.applied_file import AppliedFile
 from kvorum.member.server.repair.manifest import Manifest
+from kvorum.member.server.repair.service import ABSTAIN_SECONDS
 
 
 def zero_pages(member: Member, text: bytes) -> None:
@@ -137,3 +139,14 @@ def test_a_member_asks_a_witness_that_has_moved(three: list[Member]) -> None:
     copy_folder(rolled_back.folder / "older", rolled_back.data_dir)
     rolled_back.spawn()
     wait_for(lambda: f"but member {id:x} has received" in rolled_back.log_text(), "the detection")
+
+
+def test_starting_members_give_a_silent_one_time_to_connect(three: list[Member]) -> None:
+    for member in three:
+        member.kill()
+    began = time.monotonic()
+    for member in three[:2]:
+        member.flags += ["--heartbeat-interval=20", "--election-timeout=100"]
+        member.spawn()
+    three[0].wait_ready()
+    assert time.monotonic() - began > ABSTAIN_SECONDS

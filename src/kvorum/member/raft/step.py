@@ -67,6 +67,10 @@ def _enter_newer_term(r: Raft, m: Message) -> bool:
     """
     kind = m.type
     if kind in (MsgType.VOTE, MsgType.PRE_VOTE):
+        if r.is_abstaining:
+            # A new term would hide that this member's own term was rolled back.
+            r.logger.info(election.describe_request(r, m, "ignored") + ": abstaining")
+            return False
         forced = m.context == election.TRANSFER_CONTEXT
         if not forced and election.in_lease(r, m.from_):
             # While this member hears from a leader, it does not grant votes and does not enter a

@@ -10,8 +10,8 @@ See "Protocol-Aware Recovery for Consensus-Based Storage" (Alagappan et al., FAS
 - A leader sends entries before they are on its own disk, so lacking those is normal after a crash.
   But they may have been committed with its help. So the member does not vote for any candidate that
   lacks them, including itself.
-- A voter that does not respond may have a URL that this member has forgotten. So the member
-  abstains from elections until that voter has had time to connect.
+- A member that does not respond may have a URL that this member has forgotten. So this one
+  abstains from elections until the other has had time to connect.
 """
 
 from __future__ import annotations
@@ -139,9 +139,11 @@ class LogLossDetector:
                 self._restrict_votes(witness)
             self._stop_waiting_for([MemberID(witness.member)])
 
-    def wait_for_voters(self) -> None:
-        """Abstain from elections until all other voters have responded to `check`."""
-        self._awaited = set(self.cluster.voters()) - self.ignored - {self.raft.id}
+    def wait_for_others(self) -> None:
+        """Abstain from elections until all other members have responded to `check`. A learner may
+        have been promoted, but a sole voter's start is not delayed for that."""
+        if set(self.cluster.voters()) - self.ignored - {self.raft.id}:
+            self._awaited = set(self.cluster.members) - self.ignored - {self.raft.id}
         self.raft.is_abstaining = bool(self._awaited)
 
     def _stop_waiting_for(self, members: Iterable[MemberID]) -> None:
@@ -149,7 +151,7 @@ class LogLossDetector:
         self.raft.is_abstaining = bool(self._awaited)
 
     def stop_waiting(self) -> None:
-        """Take part in elections, although some voters have not responded."""
+        """Take part in elections, although some members have not responded."""
         self._stop_waiting_for(list(self._awaited))
 
     async def check_owner(self, urls: Iterable[str]) -> None:

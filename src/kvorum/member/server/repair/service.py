@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
@@ -48,7 +49,7 @@ ALARM_AFTER_SECONDS: Final = 4.0
 WITNESS_INTERVAL_SECONDS: Final = 0.25
 """How often a starting member asks the others about its log while there is no leader."""
 ABSTAIN_SECONDS: Final = 1.5
-"""How long a starting member stays out of elections while another voter has not responded. A
+"""How long a starting member stays out of elections while another one has not responded. A
 running member tries to connect at least once a second, and then says where it can be asked."""
 EXPLAIN_INTERVAL_SECONDS: Final = 10.0
 
@@ -115,8 +116,8 @@ class RepairService:
         self._disputed_since: float | None = None
         self._blocked_since: float | None = None
         self._is_stopped = self._is_checking_founder = self._is_dispute_resumed = False
-        self._announced: dict[MemberID, str] = {}
-        """The URL that each member gave when it connected. The member list may be older."""
+        self._announced: dict[MemberID, Sequence[str]] = {}
+        """The URLs that each member gave when it connected. The member list may be older."""
         self._connect()
         self._resume_dispute()
 
@@ -189,13 +190,13 @@ class RepairService:
         # Unrelated single members with the default settings have the same ID and peer URL.
         if own is not None and self._witnesses():
             await self.log_loss.check_owner(own.peer_urls)
-        self.log_loss.wait_for_voters()
+        self.log_loss.wait_for_others()
         await self.log_loss.check(self._witness_urls())
 
     def _witness_urls(self) -> list[str]:
         if self.cluster.members:
             listed = [url for other in self._witnesses() for url in other.peer_urls]
-            return list(dict.fromkeys([*listed, *self._announced.values()]))
+            return list(dict.fromkeys(chain(listed, *self._announced.values())))
         # The member has just joined, or nearly everything is lost.
         urls = self.manifest.facts.peer_urls
         return list(self.config.other_urls) if urls is None else urls
@@ -207,9 +208,10 @@ class RepairService:
             if self._is_lone_founder() and not self._is_checking_founder:
                 self._is_checking_founder = True
                 self._spawn(self._check_founder(urls[0]))
-        elif not (self.log_loss.has_caught_up or id in self._announced):
-            self._announced[id] = urls[0]
-            self._spawn(self.log_loss.check([urls[0]]))
+        elif not self.log_loss.has_caught_up:
+            if id not in self._announced:  # later changes wait for `_watch_log`
+                self._spawn(self.log_loss.check(urls))
+            self._announced[id] = urls
 
     def _witnesses(self) -> list[ClusterMember]:
         return [other for other in self.cluster.others() if other.id not in self.removed_by_log]
