@@ -315,7 +315,7 @@ class Lessor:
         """
         lease = self.get(id)
         keys = list(lease.keys or ()) if lease is not None else []
-        return _in_order(keys, lambda key: key, size)
+        return _in_order(keys, None, size)
 
     def has_room(self, id: LeaseID, key: bytes, most: int) -> bool:
         """Whether a lease would have at most ``most`` keys after ``key`` is attached to it."""
@@ -344,8 +344,10 @@ class Lessor:
         between. The result contains those that existed when the first list was created.
         """
         leases, primary = list(self._leases.values()), self.primary
-        for some in _in_order(leases, lambda x: (x.expiry if primary else 0.0, x.id), size):
-            yield [id for _, id in some]
+        # Keeping a tuple for each lease would make the garbage collector block the event loop.
+        order = attrgetter("expiry", "id") if primary else attrgetter("id")
+        for some in _in_order(leases, order, size):
+            yield [lease.id for lease in some]
 
     # Keys
 
@@ -554,16 +556,16 @@ class Lessor:
             lease.keys, lease.unread = None, True
 
 
-def _in_order(items: list[Any], value: Callable[[Any], Any], size: int) -> Iterator[list[Any]]:
-    """Iterate over the values of the items, sorted, ``size`` at a time.
+def _in_order(items: list[Any], key: Callable[[Any], Any] | None, size: int) -> Iterator[list[Any]]:
+    """Iterate over the items, sorted by ``key``, ``size`` at a time.
 
     Sorting everything at once would block the event loop, so this sorts parts and merges them.
     While it sorts the parts, it yields empty lists.
     """
     runs = []
     for start in range(0, len(items), size):
-        runs.append(sorted(map(value, items[start : start + size])))
+        runs.append(sorted(items[start : start + size], key=key))
         yield []
-    ordered = merge(*runs)
+    ordered = merge(*runs, key=key)
     while some := list(islice(ordered, size)):
         yield some
