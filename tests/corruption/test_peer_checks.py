@@ -171,6 +171,15 @@ async def test_a_starting_member_abstains_until_the_others_have_responded(third:
     assert grants_pre_vote(detector.raft)
 
 
+def test_an_abstaining_member_keeps_its_term() -> None:
+    """A newer term would hide a rollback from a witness that responds later."""
+    detector = Node(Network(), 1, [1], term=1).log_loss
+    detector.wait_for_others()
+    request = Message(MsgType.VOTE, IDS[0], IDS[1], Term(2), log_term=Term(1), index=Index(1))
+    step(detector.raft, request)
+    assert detector.raft.term == 1
+
+
 def test_peer_urls_are_no_reason_to_stop_a_cluster(tmp_path: Path) -> None:
     """They can be outdated in a database that was taken over from etcd 3.5."""
     with closing(Backend(tmp_path / "kvorum.mdb")) as backend:
