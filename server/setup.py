@@ -38,7 +38,8 @@ HOT = {
     ),
     "common/h2/client": "connection",
     "common/h2/server": (
-        "budget call connection exchange heads http http1 local method responder server service"
+        "budget call connection exchange heads http http1 local method responder scheduler server"
+        " service"
     ),
     "member/lease": "due lessor",
     "member/mvcc": "index keyindex kv layer reading revision store stored",

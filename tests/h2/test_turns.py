@@ -336,8 +336,8 @@ async def test_a_client_of_http_1_may_send_all_and_then_wait_for_the_answers() -
 @pytest.mark.plain  # time is the test's
 @story
 async def test_many_connections_fill_no_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A call takes a second, and a connection may take two; all together fifty, but for one call of
-    each."""
+    """A call takes a second, and a connection may take two; new input gets sixty in total, and the
+    queue six."""
     calls: list[int] = []  # by their turns
     monkeypatch.setattr(engine, "perf_counter", lambda: float(len(calls)) + 1)
     async with serving(Limits(turn_seconds=2.0)) as site:
@@ -351,7 +351,7 @@ async def test_many_connections_fill_no_turn(monkeypatch: pytest.MonkeyPatch) ->
         await until(lambda: len(calls) == 1000)
         for sock in socks:
             sock.close()
-    assert max(Counter(calls).values()) < 50 + 100
+    assert max(Counter(calls).values()) <= 60 + 6
     assert len(set(calls)) > 10
 
 

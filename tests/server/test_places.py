@@ -44,7 +44,7 @@ async def test_clients_take_turns() -> None:
     assert site.began == ["a1", "a2"]
     for name in ("a2", "a1", "a3", "b1", "c1", "a4"):
         await site.end(name)
-    assert site.began == ["a1", "a2", "a3", "b1", "c1", "a4"]
+    assert site.began == ["a1", "a2", "b1", "a3", "c1", "a4"]
     await site.begin("d1")
     await site.begin("d2")
     assert site.began[6:] == ["d1", "d2"]

@@ -169,7 +169,7 @@ def test_clients_take_turns_when_there_is_no_time_for_all() -> None:
     assert bench.release() == ["a0"]
     bench.read("c0", "c")
     bench.read("b1", "b")
-    assert [bench.release()[0] for _ in range(6)] == ["a1", "b0", "c0", "a2", "b1", "a3"]
+    assert [bench.release()[0] for _ in range(6)] == ["c0", "a1", "b0", "a2", "b1", "a3"]
     assert bench.woken == 2 + 7  # for two batches, and for what each turn has left
 
 

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+from collections import Counter
 from types import SimpleNamespace
 
 from hypothesis import given
@@ -7,28 +8,35 @@ from hypothesis import strategies as st
 
 from kvorum.common.rounds import Rounds, client_of
 
+CLIENTS = 3
 
-@given(st.lists(st.tuples(st.integers(0, 4), st.booleans())))
-def test_nobody_is_passed_by_the_same_client_twice(steps: list[tuple[int, bool]]) -> None:
+
+@given(st.lists(st.tuples(st.integers(1, CLIENTS), st.booleans()), min_size=50))
+def test_no_client_waits_for_more_than_two_rounds(steps: list[tuple[int, bool]]) -> None:
     rounds: Rounds[tuple[int, int]] = Rounds()
     waiting: list[tuple[int, int]] = []
-    since: dict[int, list[int]] = {}  # who was served while a client waited
+    passed: Counter[int] = Counter()  # how many items were taken while a client waited
     for number, (client, takes) in enumerate(steps):
         if not takes:
             rounds.put(client, (client, number))
             waiting.append((client, number))
-            since.setdefault(client, [])
+            if rounds.count(client) == 2:
+                passed[client] = 0  # it may have moved to the queue of backlogs
         elif waiting:
             client, number = rounds.take()
             assert (client, number) == next(one for one in waiting if one[0] == client)
             waiting.remove((client, number))
-            del since[client]
-            for served in since.values():
-                assert client not in served
-                served.append(client)
-            if any(one[0] == client for one in waiting):
-                since[client] = []
+            passed.update({one[0] for one in waiting})
+            passed[client] = 0
+            assert max(passed.values()) < 2 * CLIENTS
         assert len(rounds) == len(waiting)
+
+
+def test_single_items_alternate_with_backlogs() -> None:
+    rounds: Rounds[str] = Rounds()
+    for client in "AABBCCxyz":
+        rounds.put(client, client)
+    assert "".join(rounds.take() for _ in range(9)) == "xAyBzCABC"
 
 
 def test_whose_turn_a_caller_takes() -> None:

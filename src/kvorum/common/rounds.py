@@ -19,12 +19,18 @@ def client_of(caller: object) -> object:
 class Rounds(Generic[T]):
     """Returns one item per client in turn.
 
+    Clients that have added only one item have their own queue, which gets every other turn. So they
+    do not wait for hundreds of clients with a backlog. RFC 8290 favors sparse flows in a similar
+    way.
+
     The items of one client are returned in the order in which they were added. Clients are compared
     like the keys of a dict.
     """
 
     def __init__(self) -> None:
-        self._clients: OrderedDict[object, deque[T]] = OrderedDict()
+        self._sparse: OrderedDict[object, T] = OrderedDict()
+        self._backlogs: OrderedDict[object, deque[T]] = OrderedDict()
+        self._took_sparse = False
         self._size = 0
 
     def __len__(self) -> int:
@@ -33,22 +39,30 @@ class Rounds(Generic[T]):
     @property
     def clients(self) -> int:
         """The number of clients with items in the queue."""
-        return len(self._clients)
+        return len(self._sparse) + len(self._backlogs)
 
     def count(self, client: object) -> int:
         """Return how many items a client has in the queue."""
-        return len(self._clients.get(client, ()))
+        return 1 if client in self._sparse else len(self._backlogs.get(client, ()))
 
-    def put(self, client: object, thing: T) -> None:
-        self._clients.setdefault(client, deque()).append(thing)
+    def put(self, client: object, item: T) -> None:
+        if client in self._backlogs:
+            self._backlogs[client].append(item)
+        elif client in self._sparse:
+            self._backlogs[client] = deque((self._sparse.pop(client), item))
+        else:
+            self._sparse[client] = item
         self._size += 1
 
     def take(self) -> T:
         """Remove and return the next item. The queue must not be empty."""
-        client, things = self._clients.popitem(last=False)
-        thing = things.popleft()
-        if things:
-            # The client is now last in the dict, so all others get a turn before it.
-            self._clients[client] = things
         self._size -= 1
-        return thing
+        self._took_sparse = bool(self._sparse) and not (self._took_sparse and self._backlogs)
+        if self._took_sparse:
+            return self._sparse.popitem(last=False)[1]
+        client, items = self._backlogs.popitem(last=False)
+        item = items.popleft()
+        if items:
+            # The client is now last in the dict, so all others get a turn before it.
+            self._backlogs[client] = items
+        return item

@@ -59,12 +59,23 @@ def count_fields(layout: Layout, data: bytes, most: int) -> int:
                 return count
             layout, end = outer.pop()
         count += 1
-        tag, at = _read_varint(data, at, end)
+        # Most tags and sizes have one byte, and a call would take longer than all the rest.
+        tag = data[at]
+        if tag < 128:
+            at += 1
+        else:
+            tag, at = _read_varint(data, at, end)
         wire_type = tag & 7
         if wire_type == _VARINT:
             _, at = _read_varint(data, at, end)
         elif wire_type == _DELIMITED:
-            size, at = _read_varint(data, at, end)
+            if at < end and data[at] < 128:
+                size = data[at]
+                at += 1
+            else:
+                size, at = _read_varint(data, at, end)
+            if not size:
+                continue
             number = tag >> 3 & 0xFFFFFFFF  # parsers ignore the higher bits
             inner = layout.messages.get(number)
             if inner is not None:

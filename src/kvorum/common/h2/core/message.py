@@ -72,12 +72,41 @@ class Inbox:
         Raises RpcError with the same status as grpc-go: RESOURCE_EXHAUSTED for a message above the
         limit, and INTERNAL for one that cannot be decompressed.
         """
-        if self.held < self._need:
+        if not self._is_complete():
             self._trim()
             return None
+        message = self._payload()
+        flag = self._parts[0][self._at]
+        if flag:
+            message = self._unpack(flag, message)
+        self._at += self._need
+        self.held -= self._need
+        self._need = PREFIX_SIZE
+        if not self.held:
+            self._parts.clear()
+            self._at = self._loose = 0
+        return message
+
+    def next_exceeds(self, max_bytes: int) -> bool:
+        """Whether the next message is complete, and has more than ``max_bytes`` before or after
+        decompression. No more than that is decompressed. Raises RpcError like ``next``."""
+        if max_bytes >= self._limit or not self._is_complete():
+            return False
+        if self._need - PREFIX_SIZE > max_bytes:
+            return True
+        if self._parts[0][self._at]:
+            try:
+                gunzip(self._payload(), max_bytes)
+            except RpcError as error:  # ``next`` reports malformed data
+                return error.code == Code.RESOURCE_EXHAUSTED
+        return False
+
+    def _is_complete(self) -> bool:
+        """Whether the next message has arrived. If so, it is in the first part."""
+        if self.held < self._need:
+            return False
         data = self._joined()
-        start = self._at + PREFIX_SIZE
-        size = int.from_bytes(data[start - 4 : start], "big")
+        size = int.from_bytes(data[self._at + 1 : self._at + PREFIX_SIZE], "big")
         # Rejected by its length alone, before the peer has sent the rest.
         if size > self._limit:
             raise RpcError(
@@ -85,19 +114,10 @@ class Inbox:
                 f"grpc: received message larger than max ({size} vs. {self._limit})",
             )
         self._need = PREFIX_SIZE + size
-        if self.held < self._need:
-            self._trim()
-            return None
-        message = data[start : start + size]
-        if data[self._at]:
-            message = self._unpack(data[self._at], message)
-        self._at = start + size
-        self.held -= self._need
-        self._need = PREFIX_SIZE
-        if not self.held:
-            self._parts.clear()
-            self._at = self._loose = 0
-        return message
+        return self.held >= self._need
+
+    def _payload(self) -> bytes:
+        return self._parts[0][self._at + PREFIX_SIZE : self._at + self._need]
 
     def _joined(self) -> bytes:
         parts = self._parts

@@ -515,6 +515,10 @@ class Call(Stream):
         inbox = self._inbox
         try:
             while inbox is not None and not self._paused:
+                if not self._is_admitted(inbox):
+                    self._server.postpone()
+                    self._server.deliver_later(self)
+                    break
                 before = inbox.held
                 message = inbox.next()
                 self._server.recv_backlog -= before - inbox.held
@@ -530,6 +534,14 @@ class Call(Stream):
                     break
         except RpcError as error:
             self.abandon(error.code, error.message)
+
+    def _is_admitted(self, inbox: Inbox) -> bool:
+        """Whether the next message is small enough to run now."""
+        max_bytes = self._server.admitted_bytes
+        # A client can send the end of a stream long after its message.
+        if self._request is not None and len(self._request) > max_bytes:
+            return False
+        return not inbox.next_exceeds(max_bytes)
 
     def _message(self, message: bytes) -> None:
         if self.method.streaming:

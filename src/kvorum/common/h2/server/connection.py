@@ -46,6 +46,7 @@ from kvorum.common.h2.server.exchange import Exchange
 from kvorum.common.h2.server.heads import RequestHead, check_trailers, refusal_block
 from kvorum.common.h2.server.http import UNKNOWN_END, HttpRequest, OtherEnd
 from kvorum.common.h2.server.method import Method
+from kvorum.common.h2.server.scheduler import ANY_MESSAGE_BYTES
 from kvorum.common.h2.server.service import Service
 
 _unpack: Final = FRAME_HEAD.unpack_from
@@ -108,6 +109,10 @@ class ServerConnection(Endpoint):
         # Calls with messages that were not delivered for lack of time, in the order in which they
         # continue.
         self._undelivered: OrderedDict[Call, None] = OrderedDict()
+        # The size of the largest message that may run now. If the input has stopped before a larger
+        # one, ``postponed_bytes`` is a lower bound for its size.
+        self.admitted_bytes = ANY_MESSAGE_BYTES
+        self.postponed_bytes = 0
         self._draining = False
         self._go_away_at = 0.0
         self.set_check(now + limits.handshake_timeout)
@@ -131,7 +136,8 @@ class ServerConnection(Endpoint):
     def _frames(self, data: bytes) -> int:
         if self._preface_left:
             return self._check_preface(data)
-        if self._undelivered and not self._deliver_rest():
+        done_some = bool(self._undelivered)
+        if done_some and not self._deliver_rest():
             return 0
         pos = 0
         end = len(data)
@@ -142,7 +148,6 @@ class ServerConnection(Endpoint):
         streams = self.streams
         max_size = self._max_size
         room = self.max_streams
-        done_some = False
         while end - pos >= 9:
             if done_some and self.must_stop():
                 break
@@ -182,6 +187,9 @@ class ServerConnection(Endpoint):
                         and _unpack_prefix(data, body) == (0, size - 5)
                         and (stream.expected is None or stream.expected == size)
                     ):
+                        if size - PREFIX_SIZE > self.admitted_bytes:
+                            self.postpone()
+                            break
                         self.recv_left -= size
                         cast(Call, stream).receive_whole(data[body + PREFIX_SIZE : stop])
                         pos = stop
@@ -204,6 +212,17 @@ class ServerConnection(Endpoint):
             return False
         self.behind = not self.closed
         return True
+
+    def admit(self, max_bytes: int) -> None:
+        """Let the next ``receive`` run messages of up to this size, after decompression."""
+        self.admitted_bytes = max_bytes
+        self.postponed_bytes = 0
+
+    def postpone(self) -> None:
+        """Stop processing input, because the next message is larger than ``admitted_bytes``."""
+        self.postponed_bytes = self.admitted_bytes + 1
+        self._until = 0.0
+        self.behind = not self.closed
 
     def crowded(self) -> bool:
         limits = self.limits

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import socket as sockets
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -30,6 +30,7 @@ from kvorum.common.h2.server.http import (
 from kvorum.common.h2.server.http1 import Http1Connection
 from kvorum.common.h2.server.method import Method
 from kvorum.common.h2.server.responder import Responder
+from kvorum.common.h2.server.scheduler import ANY_MESSAGE_BYTES, SMALL_MESSAGE_BYTES, Scheduler
 from kvorum.common.h2.server.service import Service
 from kvorum.common.h2.server.trimmer import Trimmer
 from kvorum.common.log import get_logger
@@ -37,13 +38,13 @@ from kvorum.common.net.accepting import BACKLOG, Accept, has_spare_files
 from kvorum.common.net.leaving import has_left
 
 _SWEEP: Final = 1.0  # seconds between checks of all connections' timeouts
-_SHARES: Final = 5
-"""Maximum time per turn for connections with input from earlier turns, as a multiple of
-``Limits.turn_seconds``. However many there are, new input is handled soon."""
-_NEW_SHARES: Final = 25
-"""Maximum time per turn for connections with new input, as a multiple of ``Limits.turn_seconds``.
-After that, only the first request of each further connection runs, and the rest waits. Otherwise,
-thousands of connections could make a turn last for seconds."""
+_SHARES: Final = 3
+"""Time per turn for each of the `Scheduler`'s queues, as a multiple of ``Limits.turn_seconds``.
+However many connections wait there, new input is handled soon."""
+_NEW_SHARES: Final = 15
+"""Time per turn for connections with new input, as a multiple of ``Limits.turn_seconds``. For the
+same time again, each further connection runs its first request if that is small. All other input
+waits. Otherwise, hundreds of connections could make a turn last for seconds."""
 _ACCEPTS: Final = 8
 """Number of connections to accept per turn and address. uvloop accepts one for each listening
 socket, so there are several copies of each socket. Otherwise, new connections could wait for
@@ -85,9 +86,13 @@ class Link(asyncio.Protocol):
         # The memory of the output that the socket has not accepted, and the size of the last write.
         self._unsent = 0
         self._last_write = 0
-        # The connection may use the event loop until ``_until``, in the server's turn ``_turn``.
+        # The connection may use the event loop until ``_until``, in the server's turn ``_turn``,
+        # for messages of up to ``_max_bytes``.
         self._turn = -1
         self._until = 0.0
+        self._max_bytes = ANY_MESSAGE_BYTES
+        # Whether the last read was short, and its input has not been queued before.
+        self._is_sparse = False
         # Whether the socket is being read. Reading stops while too much is unsent, while the client
         # has too many unanswered calls, or while earlier input waits for its turn.
         self._reading = True
@@ -123,7 +128,10 @@ class Link(asyncio.Protocol):
                 return
         if self._turn != server.turn:
             self._turn = server.turn
-            self._until = server.share()
+            self._until, self._max_bytes = server.share()
+        if isinstance(core, ServerConnection):
+            core.admit(self._max_bytes)
+        self._is_sparse = 0 < len(data) <= SMALL_MESSAGE_BYTES
         core.receive(data, self._time(), self._until)
         core.report_memory(self._unsent, len(data))
         if core.behind or not self._reading:
@@ -140,12 +148,19 @@ class Link(asyncio.Protocol):
             # responses are sent before the event loop waits for input again.
             server.arm()
 
-    def go_on(self) -> None:
+    def _resume(self, max_bytes: int) -> None:
         """Process input that had to wait, unless the client has disconnected."""
-        if self._has_left():
-            self.transport.abort()
-        elif not self.transport.is_closing():
-            self.data_received(b"")
+        server = self._server
+        self._turn = server.turn
+        self._until = perf_counter() + server.limits.turn_seconds
+        self._max_bytes = max_bytes
+        try:
+            if self._has_left():
+                self.transport.abort()
+            elif not self.transport.is_closing():
+                self._receive(b"")
+        except Exception as error:
+            server.link_failed(self, error)
 
     def _has_left(self) -> bool:
         """Whether the client has disconnected. The event loop reports this only after it has read
@@ -304,7 +319,9 @@ class Link(asyncio.Protocol):
         if waits and self._server.budget.delays_large_requests:
             self._server.budget.pause(self._steer)
         if core.behind and not waits:
-            self._server.put_off(self)
+            min_bytes = core.postponed_bytes if isinstance(core, ServerConnection) else 0
+            self._server.scheduler.add(self, self._resume, min_bytes, is_sparse=self._is_sparse)
+            self._server.arm()
         # More input would only wait in this process instead of in the socket, where TCP slows down
         # the client.
         reading = not (core.behind or waits)
@@ -442,8 +459,7 @@ class GrpcServer:
         # When the time for new input in this turn ends (``_NEW_SHARES``), or 0 if there was none
         # yet.
         self._end_of_turn = 0.0
-        # Connections whose input waits for lack of time, in the order in which they continue.
-        self.behind: OrderedDict[Link, None] = OrderedDict()
+        self.scheduler = Scheduler(self.limits.turn_seconds * _SHARES, perf_counter)
         # Bytes of gRPC messages received and sent by closed connections.
         self._past_bytes = (0, 0)
         self._deadlines = TimedDeadlines(self.loop, report)
@@ -544,34 +560,21 @@ class GrpcServer:
         dirty, self._dirty = self._dirty, []
         for link in dirty:
             self.guarded(link, link.flush)
-        if self.behind:
-            self._go_on()
+        if self.scheduler.has_work():
+            self.scheduler.run_turn()
+            if self.scheduler.has_work():
+                self.arm()
 
-    def share(self) -> float:
-        """Return until when the current connection may use the event loop, as a time of
-        ``perf_counter``."""
-        now = perf_counter()
+    def share(self) -> tuple[float, int]:
+        """Return until when a connection with new input may use the event loop, as a time of
+        ``perf_counter``, and the size in bytes of the largest message that it may run."""
+        now, seconds = perf_counter(), self.limits.turn_seconds
         if not self._end_of_turn:
-            self._end_of_turn = now + self.limits.turn_seconds * _NEW_SHARES
-        return min(now + self.limits.turn_seconds, self._end_of_turn)
-
-    def put_off(self, link: Link) -> None:
-        """Let the connection continue with its waiting input in the next turn, or after all
-        connections before it had their turn."""
-        self.behind[link] = None
-        self.arm()
-
-    def _go_on(self) -> None:
-        """Let connections with waiting input continue, each within its time limit, while there is
-        time."""
-        until = perf_counter() + self.limits.turn_seconds * _SHARES
-        for _ in range(len(self.behind)):
-            link, _none = self.behind.popitem(last=False)
-            self.guarded(link, link.go_on)
-            if perf_counter() >= until:
-                break
-        if self.behind:
-            self.arm()
+            self._end_of_turn = now + seconds * _NEW_SHARES
+        excess = now - self._end_of_turn
+        if excess <= 0:
+            return min(now + seconds, self._end_of_turn), ANY_MESSAGE_BYTES
+        return now, SMALL_MESSAGE_BYTES if excess < seconds * _NEW_SHARES else 0
 
     def _defer(self, work: Callable[[], None]) -> None:
         """Call ``work`` in a later turn. All such work together gets the time of one connection."""
@@ -624,7 +627,7 @@ class GrpcServer:
         (received, sent), past = link.message_bytes, self._past_bytes
         self._past_bytes = past[0] + received, past[1] + sent
         self.links.discard(link)
-        self.behind.pop(link, None)
+        self.scheduler.discard(link)
         self.budget.update()
         if not self.links:
             self._emptied.set()

@@ -1,0 +1,84 @@
+"""Decides when connections continue with input that did not fit into an earlier turn of the loop.
+
+A request cannot be interrupted, and the time for parsing and checking it grows with its size, to
+tens of milliseconds. In a single queue, a small request would wait for a large one from every other
+connection. So there is a queue for each class of sizes, and all queues get the same time. One that
+has used more than its time skips turns, as in "Efficient Fair Queuing Using Deficit Round Robin"
+(Shreedhar and Varghese, 1995).
+
+One more queue is for connections that have sent very little, like the sparse flows of RFC 8290. A
+client that waits for each response then does not queue behind those that flood the server.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final
+
+SMALL_MESSAGE_BYTES: Final = 1 << 10
+ANY_MESSAGE_BYTES: Final = 1 << 40
+SIZE_CLASSES: Final = (SMALL_MESSAGE_BYTES, 8 << 10, 64 << 10, ANY_MESSAGE_BYTES)
+"""For each queue, the size of its largest messages in bytes, after decompression."""
+MAX_SKIPPED_TURNS: Final = 32
+"""Without this limit, a queue would also pay for the time in which the process was suspended."""
+
+Resume = Callable[[int], None]
+"""Processes some of a connection's input, and stops before a message with more bytes than this."""
+
+
+class _Queue:
+    def __init__(self, max_bytes: int) -> None:
+        self.max_bytes = max_bytes
+        self.waiting: OrderedDict[object, Resume] = OrderedDict()
+        self.turns_to_skip = 0
+
+
+class Scheduler:
+    """The connections that have unprocessed input. Each queue gets ``seconds`` per turn."""
+
+    def __init__(self, seconds: float, clock: Callable[[], float]) -> None:
+        self._seconds = seconds
+        self._clock = clock
+        self._sparse = _Queue(SMALL_MESSAGE_BYTES)
+        self._by_size = [_Queue(max_bytes) for max_bytes in SIZE_CLASSES]
+        self._queues = [self._sparse, *self._by_size]
+        self._queue_of: dict[object, _Queue] = {}
+
+    def has_work(self) -> bool:
+        return bool(self._queue_of)
+
+    def add(self, connection: object, resume: Resume, min_bytes: int, *, is_sparse: bool) -> None:
+        """Queue a connection whose next message has at least ``min_bytes``. If it is already
+        waiting, it keeps its position."""
+        if connection not in self._queue_of:
+            candidates = self._queues if is_sparse else self._by_size
+            queue = next(queue for queue in candidates if queue.max_bytes >= min_bytes)
+            queue.waiting[connection] = resume
+            self._queue_of[connection] = queue
+
+    def discard(self, connection: object) -> None:
+        queue = self._queue_of.pop(connection, None)
+        if queue is not None:
+            del queue.waiting[connection]
+
+    def run_turn(self) -> None:
+        """Resume as many connections as there is time for. Each leaves its queue, and must be added
+        again if it has input left."""
+        for queue in self._queues:
+            if queue.turns_to_skip:
+                queue.turns_to_skip -= 1
+            elif queue.waiting:
+                self._run(queue)
+
+    def _run(self, queue: _Queue) -> None:
+        deadline = self._clock() + self._seconds
+        for _ in range(len(queue.waiting)):
+            connection, resume = queue.waiting.popitem(last=False)
+            del self._queue_of[connection]
+            resume(queue.max_bytes)
+            excess = self._clock() - deadline
+            if excess >= 0:
+                if self._seconds:
+                    queue.turns_to_skip = min(int(excess / self._seconds), MAX_SKIPPED_TURNS)
+                return
