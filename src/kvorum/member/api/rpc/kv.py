@@ -63,9 +63,9 @@ from kvorum.member.server.kv.validate import (
 )
 from kvorum.member.server.server import Server
 
-KEY_COST: Final = 256
+KEY_COST: Final = 1024
 """Each key that a write has to visit counts as this many bytes of its request. So a connection has
-at most 32,768 such keys in the log ahead of other clients, which take about 20 ms."""
+at most 8,192 such keys (about 25 ms) and one more request in the log ahead of other clients."""
 FIRST_CHUNK: Final = 10
 """Number of pairs in the first chunk of a RangeStream. The size of later chunks grows towards
 ``--max-request-bytes``."""
