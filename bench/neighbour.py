@@ -134,7 +134,7 @@ class Modest:
         puts, gets = (_waited(calls) for calls in (self.puts, self.gets))
         return {
             **latencies(puts),
-            "max_ms": max(puts) * 1e3,
+            "max_ms": max(*puts, *gets) * 1e3,  # a single stall may hit only gets
             **latencies(gets, "read_"),
             "failed": float(len(self.failures())),
         }
@@ -276,8 +276,8 @@ def table(outcomes: Sequence[Outcome], labels: Sequence[str]) -> str:
     """Puts beside each neighbour, and whether the second server keeps its promise."""
     width = max(len(outcome.title) for outcome in outcomes)
     lines = [
-        f"puts, ms: p50, p99, worst; {labels[1]} promises a p99 of {P99_MS:.0f} and a worst "
-        f"of {WORST_MS:.0f}",
+        f"ms: p50 and p99 of puts, worst of all; {labels[1]} promises a p99 of {P99_MS:.0f} "
+        f"and a worst of {WORST_MS:.0f}",
         "  ".join([" " * width, *(label.rjust(24) for label in labels)]),
     ]
     for outcome in outcomes:
