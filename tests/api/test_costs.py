@@ -5,17 +5,29 @@ from __future__ import annotations
 import asyncio
 import gc
 import tracemalloc
+from collections.abc import Awaitable, Sequence
 from pathlib import Path
 
 from support.embedded import serving, story
 from support.loops import until
-from support.rpc import DELETE_RANGE, TXN, rpc_of
+from support.rpc import DELETE_RANGE, PUT, TXN, rpc_of
 
 from kvorum.common.pb import etcdserverpb as pb
+from kvorum.embed import Member
 
 USER_ADD, USER_GRANT = (
     rpc_of("Auth", name, f"Auth{name}") for name in ("UserAdd", "UserGrantRole")
 )
+
+
+async def most_in_log(member: Member, calls: Sequence[Awaitable[object]]) -> int:
+    """Make the calls at once, and return the most proposals that were waiting at any time."""
+    responses, most = asyncio.gather(*calls), 0
+    while not responses.done():
+        most = max(most, len(member.server.consensus.proposer.waiting))
+        await asyncio.sleep(0)
+    await responses
+    return most
 
 
 @story
@@ -26,14 +38,18 @@ async def test_a_client_has_few_expensive_writes_in_the_log(tmp_path: Path) -> N
             puts = [pb.PutRequest(key=b"k%d" % n) for n in range(start, start + 100)]
             await client.call(TXN, success=[pb.RequestOp(request_put=put) for put in puts])
         await client.call(DELETE_RANGE, key=b"k", range_end=b"l")
-        waiting, most = member.server.consensus.proposer.waiting, 0
-        deletes = asyncio.gather(
-            *(client.call(DELETE_RANGE, key=b"k", range_end=b"l") for _ in range(100))
-        )
-        while not deletes.done():
-            most = max(most, len(waiting))
-            await asyncio.sleep(0)
-        assert 0 < most <= 5
+        deletes = [client.call(DELETE_RANGE, key=b"k", range_end=b"l") for _ in range(100)]
+        assert 0 < await most_in_log(member, deletes) <= 2
+
+
+@story
+async def test_a_client_has_few_writes_in_the_log_that_read_large_values(tmp_path: Path) -> None:
+    async with serving(tmp_path) as (member, client):
+        await client.call(PUT, key=b"large", value=bytes(1 << 20))
+        put = pb.RequestOp(request_put=pb.PutRequest(key=b"small"))
+        get = pb.RequestOp(request_range=pb.RangeRequest(key=b"large"))
+        writes = [client.call(TXN, success=[put, get]) for _ in range(30)]
+        assert 0 < await most_in_log(member, writes) <= 9
 
 
 @story

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+from unittest.mock import Mock
 
 import pytest
 from h2.test_http import Http1Wire
@@ -16,6 +17,7 @@ from kvorum.common.errors import MemoryBudgetExhausted
 from kvorum.common.h2.core import frames
 from kvorum.common.h2.server import canceled
 from kvorum.common.h2.server.budget import (
+    MAX_CHARGED,
     PAUSE_SECONDS,
     PROGRESS_BYTES,
     SMALL,
@@ -23,6 +25,8 @@ from kvorum.common.h2.server.budget import (
     Account,
     MemoryBudget,
 )
+from kvorum.common.h2.server.connection import ServerConnection
+from kvorum.common.h2.server.server import Link
 
 MIB = 1 << 20
 HOLD = "/t.S/Hold"
@@ -201,3 +205,40 @@ async def test_strangers_cannot_fill_the_memory_with_halves_of_requests(opening:
             client.writer.transport.abort()
         await until(lambda: not site.server.links)
         assert budget.used == 0
+
+
+@story
+async def test_a_write_counts_until_its_last_byte_is_sent() -> None:
+    """Even if a small one, such as the response to a PING, has followed it."""
+    async with serving() as site:
+        link, transport = Link(site.server), Mock(asyncio.Transport)
+        transport.get_extra_info.return_value = None
+        transport.is_closing.return_value = False
+        transport.get_write_buffer_size.return_value = 0
+        link.transport = transport
+        link.data_received(frames.PREFACE + frames.settings({}))
+        link.flush()
+        assert isinstance(link._core, ServerConnection)
+        for written, unsent, counted in (
+            (MIB, 10, MIB),
+            (17, 27, MIB + 17),
+            (0, 17, 17),
+            (0, 0, 0),
+        ):
+            transport.get_write_buffer_size.return_value = unsent
+            link._core.send(bytes(written))
+            link.flush()
+            assert site.server.budget.buffered == counted
+
+
+def test_expensive_calls_congest_the_budget() -> None:
+    budget = MemoryBudget()
+    wires = [Wire(budget=budget) for _ in range(MAX_CHARGED // MIB + 1)]
+    for wire in wires:
+        assert not budget.is_congested
+        wire.send(wire.request(1, path=HOLD))
+        wire.calls[0].charge(MIB)
+    assert all(wire.conn.choked for wire in wires)
+    for wire in wires:
+        wire.calls[0].reply(b"")
+    assert budget.charged == 0

@@ -13,6 +13,7 @@ from support.channels import Channel
 from support.loops import run, story, until
 from test_http import HOST, Http1Wire, ok
 
+from kvorum.common import errors
 from kvorum.common.h2.core import frames
 from kvorum.common.h2.core.limits import CALL_COST, Limits
 from kvorum.common.h2.server import Call, Method
@@ -20,6 +21,10 @@ from kvorum.common.h2.server import server as engine
 from kvorum.common.h2.server.budget import Account, MemoryBudget
 from kvorum.common.h2.server.call import CALL_MEMORY
 from kvorum.common.h2.server.connection import ServerConnection
+from kvorum.common.pb import etcdserverpb as pb
+from kvorum.common.types import MemberID
+from kvorum.member.server.consensus.proposer import Proposer
+from kvorum.member.server.consensus.request import RequestIds
 
 LIMITS = Limits()
 NOW, HOLD, STREAM = "/t.S/Now", "/t.S/Hold", "/t.S/Stream"
@@ -157,6 +162,23 @@ def test_calls_that_are_given_up_do_not_count(end: str) -> None:
     else:
         wire.conn.lost()
     assert wire.conn.under_way == wire.conn.running == 0
+
+
+def test_a_canceled_write_counts_until_it_has_left_the_log() -> None:
+    proposer = Proposer(RequestIds(MemberID(1), 0), max_request_bytes=1000, clock=lambda: 0.0)
+    method = Method(lambda call, _: proposer.propose("put", pb.PutRequest(key=b"k"), call))
+    wire = Wire({"/t.S/Put": method}, FEW)
+    sids = range(1, 21, 2)
+    wire.send(b"".join(wire.request(n, b"", "/t.S/Put") + frames.rst_stream(n, 8) for n in sids))
+    assert len(proposer.waiting) == 3
+    assert wire.conn.choked
+    woken = wire.woken
+    proposer.done(next(iter(proposer.waiting)))
+    assert (wire.conn.choked, wire.woken) == (False, woken + 1)
+    wire.conn.lost()
+    proposer.close(errors.Stopped)
+    budget = wire.conn.account.budget
+    assert wire.conn.under_way == budget.requests == budget.calls == 0
 
 
 def test_calls_that_wait_for_other_clients_keep_nobody_waiting() -> None:

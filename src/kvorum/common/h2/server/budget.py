@@ -34,6 +34,8 @@ this many bytes in `STALL_SECONDS`."""
 MAX_CALLS: Final = 2048
 """With more running calls than this, the budget is congested however small they are, because a new
 call may have to wait for all of them."""
+MAX_CHARGED: Final = 32 << 20
+"""The same for the extra work of running calls, in the bytes of `Call.charge`: about 100 ms."""
 PAUSE_SECONDS: Final = 2.0
 """Large requests stop waiting if the budget has been congested for this long without a break."""
 _WAKE_BYTES: Final = 16 << 10
@@ -60,6 +62,7 @@ class MemoryBudget:
         self.requests = 0
         self.calls = 0
         """The number of calls that have a part of ``requests``."""
+        self.charged = 0
         self.retained = 0
         self.buffered = 0
         self.peak = 0
@@ -93,7 +96,8 @@ class MemoryBudget:
     @property
     def is_congested(self) -> bool:
         """Whether clients with many running requests should wait."""
-        return self.calls > MAX_CALLS or self.requests > self._request_limit() // 2
+        is_busy = self.calls > MAX_CALLS or self.charged > MAX_CHARGED
+        return is_busy or self.requests > self._request_limit() // 2
 
     @property
     def delays_large_requests(self) -> bool:

@@ -124,11 +124,13 @@ class Call(Stream):
         self._request: bytes | None = None
         # What the call adds to the connection's ``under_way``.
         self.cost = 0
+        self._charged = 0  # the part of it that comes from ``charge``
         # The request's bytes in the memory budget: while it runs, and after ``retain_request``.
         self._reserved = 0
         self._settled = 0
         # Set once the call is canceled: see ``MemoryBudget.cancel``.
         self._token: object = None
+        self._is_pinned = False
         self._waits_for_room = False
         self.method = method
         self.principal = ANONYMOUS
@@ -330,7 +332,8 @@ class Call(Stream):
         self.method.handled[code if 0 <= code < 17 else 2] += 1  # 2: UNKNOWN
         if self.slot is not None:
             self.slot.discard(self)
-        self._release_request()
+        if not self._is_pinned:
+            self._release_request()
         self._drop_inbox()
         if self._waits_for_room:
             self.account.cancel_wait(self._room_made)
@@ -384,6 +387,8 @@ class Call(Stream):
             size = min(size, self._server.limits.max_under_way)
             self.cost += size
             self._server.under_way += size
+            self._charged += size
+            self.account.budget.charged += size
 
     def retain_request(self, *, may_refuse: bool = True) -> None:
         """Count the request as retained instead of running, because it joins a queue in which it
@@ -404,10 +409,23 @@ class Call(Stream):
         do this, because their client may have to make another call, such as Unlock, before this one
         can end. So must calls that wait for their client's flow-control window."""
         self.retain_request(may_refuse=may_refuse)
-        if self.cost:
-            self._release_request()
-            if self._server.asleep:
-                self._server.wake()  # so that its input continues
+        self._resume_input()
+
+    def pin(self) -> None:
+        """Count this call as running until ``unpin``, even if it is canceled, because its work can
+        no longer be dropped. Otherwise, a client could queue any amount of work by canceling."""
+        self._is_pinned = True
+
+    def unpin(self) -> None:
+        self._is_pinned = False
+        if self._done:
+            self._resume_input()
+
+    def _resume_input(self) -> None:
+        had_cost = self.cost > 0
+        self._release_request()
+        if had_cost and self._server.asleep:
+            self._server.wake()
 
     def _release_reserved(self) -> None:
         if self._reserved:
@@ -421,12 +439,13 @@ class Call(Stream):
         if self.cost:
             self._server.under_way -= self.cost
             self._server.running -= 1
-            self.cost = 0
+            self.account.budget.charged -= self._charged
+            self.cost = self._charged = 0
 
     def _keep_request(self) -> None:
         """Keep counting the request of a call that is being canceled, until the call is freed."""
         budget, size = self.account.budget, self._reserved + self._settled
-        if size:
+        if size and not self._is_pinned:
             budget.requests += size
             self._token = budget.cancel(size)
 

@@ -238,7 +238,7 @@ class ServerConnection(Endpoint):
         sent or received ``transferred`` bytes."""
         self._unsent = unsent
         buffers = self.recv_backlog + len(self._partial) + self.backlog_memory + unsent
-        streams = (len(self.streams) - self.running) * STREAM_MEMORY
+        streams = max(0, len(self.streams) - self.running) * STREAM_MEMORY
         self.account.report(buffers, streams, transferred)
 
     def check_backlog(self, alone: bool) -> None:
@@ -476,6 +476,12 @@ class ServerConnection(Endpoint):
             self._strikes += 1
         if self._strikes > MAX_PING_STRIKES:
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too_many_pings")
+
+    def drop_output(self) -> None:
+        """Free the responses of a connection that is being aborted, without running a handler."""
+        self.out.clear()
+        for stream in self.streams.values():
+            stream.drop_backlog()
 
     def lost(self) -> None:
         self.accepting = False

@@ -69,7 +69,7 @@ class LocalCall(Call):
         self.account = request.account
         self.cost = self.retained = self._reserved = self._settled = 0
         self._token = None
-        self._waits_for_room = False
+        self._is_pinned = self._waits_for_room = False
         self.method = head.method
         self.principal = ANONYMOUS
         self.slot = None

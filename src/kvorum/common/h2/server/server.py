@@ -83,9 +83,9 @@ class Link(asyncio.Protocol):
         self._stalled: tuple[float, int] | None = None
         self._is_tls = False
         self._is_silent = False
-        # The memory of the output that the socket has not accepted, and the size of the last write.
+        # The memory of the output that the socket has not accepted, and the sizes of its writes.
         self._unsent = 0
-        self._last_write = 0
+        self._unsent_writes: deque[int] = deque()
         # The connection may use the event loop until ``_until``, in the server's turn ``_turn``,
         # for messages of up to ``_max_bytes``.
         self._turn = -1
@@ -284,7 +284,6 @@ class Link(asyncio.Protocol):
             self._end()
 
     def _write(self, data: bytes) -> None:
-        self._last_write = len(data)
         self._is_silent = False
         if not self._is_tls or len(data) <= _TLS_WRITE:
             self.transport.write(data)
@@ -296,7 +295,13 @@ class Link(asyncio.Protocol):
     def _report_memory(self, core: _Core, written: int) -> None:
         left = self.transport.get_write_buffer_size()
         # The transport keeps a write in memory until its last byte is sent.
-        self._unsent = max(left, self._last_write) if left else 0
+        if left or self._unsent:
+            writes = self._unsent_writes
+            if written:
+                writes.append(written)
+                self._unsent += written
+            while writes and self._unsent - writes[0] >= left:
+                self._unsent -= writes.popleft()
         core.report_memory(self._unsent, written)
 
     def _evict(self) -> None:
@@ -307,6 +312,7 @@ class Link(asyncio.Protocol):
         elif core is not None and not (self._ending or transport.is_closing()):
             why = MemoryBudgetExhausted.message.encode()
             transport.write(goaway(core.last_sid, ErrorCode.ENHANCE_YOUR_CALM, why))
+            core.drop_output()
         transport.abort()
 
     def _steer(self) -> None:

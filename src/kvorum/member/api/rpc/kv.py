@@ -21,12 +21,13 @@ from kvorum.member.api.shares import Shares
 from kvorum.member.backend import CorruptRecord
 from kvorum.member.ipc.observed import HEAVY
 from kvorum.member.mvcc.kv import key_of
-from kvorum.member.mvcc.reading import LargeRead, Moment
+from kvorum.member.mvcc.reading import LARGE, LargeRead, Moment
 from kvorum.member.server.consensus.proposer import Caller, break_off, fail
 from kvorum.member.server.consensus.reads import Run
 from kvorum.member.server.kv.operations import (
     DELETE,
     PUT,
+    RANGE,
     Steps,
     is_read_only,
     is_serializable,
@@ -209,6 +210,7 @@ class KVService:
                 self._check_lease(request)
             if request.ignore_value:
                 call.reserve(self._store.size_of(request.key))
+            self._charge_reads(call, [(PUT, request, 0)])
         if len(message) >= HEAVY:
             self._sampler.heavy(call, "/etcdserverpb.KV/Put", request.key, len(message))
         self._proposer.propose("put", request, call)
@@ -218,12 +220,28 @@ class KVService:
         check_delete(request)
         if request.range_end:
             self._check_effort(call, [(DELETE, request, 0)])
+        self._charge_reads(call, [(DELETE, request, 0)])
         self._proposer.propose("delete_range", request, call)
 
     def _check_effort(self, call: Call, steps: Steps) -> None:
         # The index is replaced when a leader has sent its database.
         keys = check_effort(steps, self._store.index.width, self._store.size_of)
         call.charge(keys * KEY_COST)
+
+    def _charge_reads(self, call: Call, steps: Steps) -> None:
+        """Charge a write for the large values that it reads while all later entries wait."""
+        store = self._store
+        if store.largest <= SMALL:
+            return
+        size = 0
+        for kind, request, _ in steps:
+            if kind == PUT and (request.prev_kv or request.ignore_value):
+                size += store.size_of(request.key)
+            elif kind == RANGE or (kind == DELETE and request.prev_kv):
+                size += store.largest if request.range_end else store.size_of(request.key)
+            if size >= LARGE:  # the rest is read later
+                break
+        call.charge(size)
 
     def _check_lease(self, request: pb.PutRequest) -> None:
         if not self._lessor.has_room(LeaseID(request.lease), request.key, MAX_ATTACHED):
@@ -243,6 +261,7 @@ class KVService:
         if len(message) >= HEAVY:
             self._sampler.heavy(call, "/etcdserverpb.KV/Txn", _first_key(steps), len(message))
         if not is_read_only(steps):
+            self._charge_reads(call, steps)
             self._proposer.propose("txn", steps, call)
         elif is_serializable(steps):
             self._run_txn(steps, call)

@@ -14,6 +14,7 @@ from google.protobuf.message import DecodeError
 from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError, Report
 from kvorum.common.failures import log_failure
+from kvorum.common.h2.server.call import Call
 from kvorum.common.types import ANONYMOUS, Principal, Revision
 from kvorum.member.mvcc.kv import read_varint
 from kvorum.member.raft.codec import encode_conf_change
@@ -201,6 +202,8 @@ class Proposer:
         proposal.leaders_own = leaders_own
         waiting[request_id] = proposal
         self._bytes += size
+        if isinstance(caller, Call):
+            caller.pin()
         entries = self._entries
         if not entries:
             self.wake()
@@ -285,6 +288,8 @@ class Proposer:
         proposal = self.waiting.pop(request_id, None)
         if proposal is not None:
             self._bytes -= len(proposal.data)
+            if isinstance(proposal.caller, Call):
+                proposal.caller.unpin()
         return proposal
 
     def demoted(self) -> None:
