@@ -191,11 +191,13 @@ class ReadView:
         pairs.
 
         The pairs are in key order. A list is shorter if its values are long. Each list is read when
-        it is requested. Raises ViewLostError if the view was closed.
+        it is requested. Raises ViewLostError if the view was closed, and CorruptError at the end of
+        a whole bucket if pairs were missing.
         """
         assert size > 0, "the bucket would seem to be empty"
         bucket = Bucket(bucket)
         items: Iterator[Item] | None = None
+        count = 0
         while True:
             with self._reading() as txn:
                 # The scan must start while the lock is held, like the reading of each chunk.
@@ -207,8 +209,13 @@ class ReadView:
                     take = _take_bounded if txn.stat(db)["overflow_pages"] else _take
                 chunk = take(items, size)
             if not chunk:
-                return
+                break
+            count += len(chunk)
             yield chunk
+        # A damaged page header hides rows without failing a checksum, and a backup would omit them.
+        if not lo and hi is None and count != self.count(bucket):
+            why = f"the table {bucket} has missing or outdated rows"
+            raise self._database.report(CorruptError(why))
 
     def items(self, bucket: str, lo: bytes = b"", hi: bytes | None = None) -> Iterator[Item]:
         """Like `chunks`, but one pair at a time."""

@@ -18,7 +18,7 @@ from kvorum.member.lease.records import decode_record
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.member.mvcc.kv import lease_of
 from kvorum.member.mvcc.reading import StoreReader
-from kvorum.member.mvcc.revision import SCHEDULED, before, main_of
+from kvorum.member.mvcc.revision import SCHEDULED, before, follows, main_of, rev_key
 from kvorum.member.snap.bolt_export import BoltExport
 from kvorum.sidecar.backup.errors import BackupError
 from kvorum.sidecar.backup.increment import UNKNOWN_TTL, Taken, checksum
@@ -263,10 +263,16 @@ def _save(view: ReadView, revision: int, target: Path) -> None:
 
 def _records(view: ReadView, after: int, until: int) -> list[Item]:
     """Return records after a revision, up to ``until``: complete revisions only, and about `PIECE`
-    bytes."""
+    bytes. Raises BackupError if the database has lost some of them."""
     found: list[Item] = []
     size = 0
+    previous: bytes = rev_key(after)
+    compacted = main_of(view.get(Bucket.META, SCHEDULED) or b"")
     for chunk in view.chunks(Bucket.KEY, 1000, before(after + 1), before(until + 1)):
+        for rev, _ in chunk:
+            if not follows(previous, rev, compacted):
+                raise BackupError(f"the database lacks records before revision {main_of(rev)}")
+            previous = rev
         found += chunk
         size += sum(len(record) for _, record in chunk)
         end = bisect_left(found, before(main_of(found[-1][0])), key=lambda item: item[0])
