@@ -8,6 +8,7 @@ import shutil
 import signal
 import socket
 import ssl
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
@@ -240,6 +241,17 @@ def test_a_machine_whose_data_is_gone(trio: Trio) -> None:
         assert parse_token(token).user not in client.auth.users(), "the token can still be used"
     assert sorted(ids) == ["n1", "n2", "n3"]
     assert ids["n3"] != old
+
+
+def test_the_first_member_does_not_start_empty(machines: Machines) -> None:
+    """It would also have no users, and let anybody in."""
+    first = machines("n1")
+    first.up()
+    first.stop()
+    shutil.rmtree(f"{first.home.data}/member")
+    assert "This member's data is missing" in first.fails()
+    service = subprocess.run([OURS, f"--config-file={first.home.config}"], timeout=30, check=False)
+    assert service.returncode == 1
 
 
 def test_without_tls(machines: Machines) -> None:

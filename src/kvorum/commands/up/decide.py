@@ -145,7 +145,8 @@ def new_cluster(name: str, at: MemberAddresses, token: str) -> dict[str, Any]:
     """Return the settings of a cluster's first member that describe the cluster."""
     return {
         "initial-cluster": f"{name}={at.peer_advertised}",
-        "initial-cluster-state": "new",
+        # With "new", a member that has lost its data would start empty, without authentication.
+        "initial-cluster-state": "existing",
         "initial-cluster-token": token,
     }
 

@@ -87,6 +87,7 @@ def _run_alone(home: Home, access: ClusterAccess, say: Say) -> None:
     with tempfile.TemporaryDirectory() as folder:  # the path of a socket must be short
         private = f"unix://{folder}/kvorum"
         settings = private_settings(home.draft, private) | {"data_dir": home.first_data, **_QUICK}
+        settings["initial_cluster_state"] = "new"
         try:
             with embed.run(**settings), Client(private) as client:
                 _make_users(client, access, say)

@@ -183,6 +183,12 @@ def prepare(home: Home, wanted: argparse.Namespace) -> None:
 def _start_again(home: Home, wanted: argparse.Namespace) -> None:
     """Prepare the start of an existing member, whose address may have changed."""
     config = config_of(home.config)
+    if not config.other_urls and not os.listdir(home.data):
+        raise Trouble(
+            f"This member's data is missing from {home.data}. If the cluster has no other members,"
+            " restore a backup. Otherwise, delete that empty directory, run `kvorumctl member"
+            " token` on another machine, then run this here: kvorum up --join TOKEN"
+        )
     old = moving.addresses_of(config)
     listen, advertise = wanted.listen, wanted.advertise
     if not listen and not advertise and moving.has_lost(home, old.advertised.host):
