@@ -14,7 +14,18 @@ from typing import Any
 
 from support.forked import run_tool
 from support.member import OURS, Member, start_cluster
-from support.rpc import COMPACT, HASH_KV, PUT, RANGE, STATUS, Client, Rpc, RpcFailed
+from support.rpc import (
+    COMPACT,
+    HASH_KV,
+    MEMBER_LIST,
+    PUT,
+    RANGE,
+    STATUS,
+    Client,
+    Rpc,
+    RpcFailed,
+    rpc_of,
+)
 from support.wait import wait_for
 
 from kvorum.common.errors import Code
@@ -23,6 +34,7 @@ from kvorum.member.server.repair.manifest import Manifest
 
 MANY = 60
 PAGE = 4096
+MEMBER_ADD = rpc_of("Cluster", "MemberAdd")
 
 
 def key(number: int) -> bytes:
@@ -48,6 +60,28 @@ def filled_cluster(members: list[Member], *flags: str) -> list[Member]:
     with Client(members[0].endpoint) as client:
         fill(client)
     return members
+
+
+def join(new: Member, cluster: list[Member], *, is_learner: bool = False) -> Member:
+    def add() -> bool:
+        try:
+            return bool(call(cluster[0], MEMBER_ADD, peerURLs=[new.peer_url], isLearner=is_learner))
+        except RpcFailed as error:
+            if "unhealthy cluster" not in str(error):
+                raise
+            return False
+
+    wait_for(add, "a new member", every=0.2)
+    new.initial = ",".join(f"{one.name}={one.peer_url}" for one in (*cluster, new))
+    new.flags.append("--initial-cluster-state=existing")
+    new.spawn()
+    wait_for(lambda: new.name in roles(cluster[0]), f"the start of {new.name}", every=0.1)
+    return new
+
+
+def roles(member: Member) -> dict[str, bool]:
+    """Return whether each member that has started is a learner."""
+    return {one.name: one.isLearner for one in call(member, MEMBER_LIST).members if one.name}
 
 
 def leader_first(members: list[Member]) -> list[Member]:

@@ -263,8 +263,13 @@ def test_a_majority_that_has_lost_writes_is_noticed(
         call(behind, PUT, key=b"later")
     witness.spawn()
     wait_for_alarm(behind)
-    assert not list(witness.data_dir.glob("**/*.damaged"))
     wait_for(lambda: Manifest(behind.data_dir / "member").facts.forked_from, "a record of the fork")
+    # The leader has other entries than the witness has acknowledged, which looks like a lost log.
+    witness.stop()
+    witness.clear_log()
+    witness.spawn()
+    wait_for(lambda: "other members have different data" in witness.log_text(), "the comparison")
+    assert not list(witness.data_dir.glob("**/*.damaged"))
 
 
 def test_a_copy_of_wrong_data_does_not_outvote_the_right_data(three: list[Member]) -> None:

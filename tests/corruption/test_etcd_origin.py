@@ -29,10 +29,19 @@ from kvorum.common.pb import etcdserverpb as pb
 
 
 def restore_for_etcd(source: Member, member: Member) -> None:
+    """Give etcd only a database. Unlike that of a restore, its new log then looks complete."""
     backup = str(source.folder / "backup.db")
     save = ["kvorumctl", f"--endpoints={source.endpoint}", "snapshot", "save", backup]
     restore = ["kvorumutl", "snapshot", "restore", backup, f"--data-dir={member.data_dir}"]
+    restore += [
+        f"--name={member.name}",
+        f"--initial-cluster={member.name}={member.peer_url}",
+        f"--initial-advertise-peer-urls={member.peer_url}",
+    ]
     assert run_tool(save, {}).code == run_tool([*restore, "--to-etcd"], {}).code == 0
+    restored = member.data_dir.rename(member.folder / "restored")
+    member.start().stop()
+    shutil.copy(restored / "member/snap/db", member.snap_dir())
 
 
 def test_the_database_of_etcd_is_not_converted_twice(

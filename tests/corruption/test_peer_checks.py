@@ -88,6 +88,15 @@ async def test_a_decided_difference_does_not_become_a_dispute(
     assert (await local.comparison.compare()).outcome is Outcome[outcome]
 
 
+@pytest.mark.asyncio
+async def test_a_member_that_believes_it_is_alone_causes_no_fork() -> None:
+    network = Network()
+    local, _, founder = [Node(network, id, [1, 3 if id == 3 else 2], term=3) for id in IDS]
+    for id in IDS[:2]:
+        founder.log_loss.cluster.remove(id)
+    assert (await local.comparison.compare()).outcome is Outcome.AGREED
+
+
 def nodes_with_sums(*sums: tuple[int, int]) -> list[Node]:
     """Return members with these bases and sums of records."""
     network = Network()
@@ -135,6 +144,17 @@ async def test_a_log_must_have_the_entry_that_it_has_acknowledged(
     starting = Node(network, 2, terms, term=term)
     with pytest.raises(LostLog) if is_lost else nullcontext():
         await starting.log_loss.check(["1"])
+
+
+@pytest.mark.asyncio
+async def test_another_committed_entry_is_a_fork_and_not_a_lost_log() -> None:
+    network = Network()
+    leader = Node(network, 1, [1, 3, 3], term=3)
+    leader.log_loss.record(Message(MsgType.APP_RESP, IDS[0], IDS[1], Term(3), index=Index(3)))
+    starting = Node(network, 2, [1, 2, 2], term=3)
+    starting.log_loss.raft.log.committed = Index(3)
+    await starting.log_loss.check(["1"])
+    assert (await starting.comparison.compare()).outcome is Outcome.DISPUTED
 
 
 @pytest.mark.asyncio

@@ -16,6 +16,7 @@ import lmdb
 import pytest
 from corruption.clusters import (
     MANY,
+    MEMBER_ADD,
     PAGE,
     agree,
     call,
@@ -24,11 +25,13 @@ from corruption.clusters import (
     flip,
     frozen,
     if_value,
+    join,
     key,
     leader_first,
     overwrite,
     pages_with,
     refusal,
+    roles,
     run_advice,
     single_member_with_lost_record,
     value,
@@ -64,7 +67,6 @@ from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.server.repair.rejoin import ClusterView, prepare_to_join
 from kvorum.member.server.repair.startup_check import undo_unfinished_rebuild
 
-MEMBER_ADD = rpc_of("Cluster", "MemberAdd")
 USER_ADD, USER_DELETE, USER_LIST, USER_GRANT = (
     rpc_of("Auth", name, f"Auth{name}")
     for name in ("UserAdd", "UserDelete", "UserList", "UserGrantRole")
@@ -95,23 +97,6 @@ def replace_bytes(path: Path, old: bytes, new: bytes) -> int:
     return len(found)
 
 
-def join(new: Member, cluster: list[Member], *, is_learner: bool = False) -> Member:
-    def add() -> bool:
-        try:
-            return bool(call(cluster[0], MEMBER_ADD, peerURLs=[new.peer_url], isLearner=is_learner))
-        except RpcFailed as error:
-            if "unhealthy cluster" not in str(error):
-                raise
-            return False
-
-    wait_for(add, "a new member", every=0.2)
-    new.initial = ",".join(f"{one.name}={one.peer_url}" for one in (*cluster, new))
-    new.flags.append("--initial-cluster-state=existing")
-    new.spawn()
-    wait_for(lambda: new.name in roles(cluster[0]), f"the start of {new.name}", every=0.1)
-    return new
-
-
 def grown_cluster(members: MemberFactory, kvorum: Path) -> list[Member]:
     """Return three members, of which the first started alone."""
     cluster = filled_cluster([members(kvorum, name="first")], "--strict-reconfig-check=false")
@@ -119,11 +104,6 @@ def grown_cluster(members: MemberFactory, kvorum: Path) -> list[Member]:
         cluster.append(join(members(kvorum, name=name), cluster))
     agree(cluster)
     return cluster
-
-
-def roles(member: Member) -> dict[str, bool]:
-    """Return whether each member that has started is a learner."""
-    return {one.name: one.isLearner for one in call(member, MEMBER_LIST).members if one.name}
 
 
 # Entries
@@ -437,7 +417,7 @@ def test_an_interrupted_rebuild_puts_the_original_back(tmp_path: Path, steps: in
     if steps:
         database.replace(tmp_path / "kvorum.mdb.damaged")
         database.write_text("partial" if steps == 2 else "")
-    undo_unfinished_rebuild(database, manifest)
+    undo_unfinished_rebuild(database, tmp_path / "wal", manifest)
     if steps == 1:
         assert manifest.facts.is_rebuilding  # the start is about to fill it
     else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -14,10 +15,12 @@ from corruption.clusters import (
     call,
     filled_cluster,
     frozen,
+    join,
     leader_first,
     overwrite,
     pages_with,
     refusal,
+    roles,
     run_advice,
     value,
 )
@@ -150,3 +153,41 @@ def test_starting_members_give_a_silent_one_time_to_connect(three: list[Member])
         member.spawn()
     three[0].wait_ready()
     assert time.monotonic() - began > ABSTAIN_SECONDS
+
+
+def test_a_member_without_its_directory_rejoins_a_cluster_that_has_grown(
+    three: list[Member], members: MemberFactory, kvorum: Path
+) -> None:
+    join(members(kvorum, name="later"), three, is_learner=True)
+    before, victim = roles(three[0]), three[1]
+    victim.stop()
+    shutil.rmtree(victim.data_dir)
+    victim.flags.append("--initial-cluster-state=existing")
+    victim.start(timeout=60)
+    agree(three)
+    assert roles(three[0]) == before
+
+
+def test_an_earlier_manifest_does_not_hide_the_other_members(three: list[Member]) -> None:
+    victim = three[0]
+    victim.stop()
+    Manifest(victim.data_dir / "member").update(peer_urls=[])
+    shutil.rmtree(victim.wal_dir())
+    victim.start(timeout=60)
+    agree(three)
+
+
+def test_the_survivor_with_the_most_writes_is_suggested(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    five = filled_cluster([members(kvorum, name=f"m{number}") for number in range(5)])
+    *lost, one, other = leader_first(five)
+    behind, current = sorted((one, other), key=lambda each: call(each, STATUS).header.member_id)
+    behind.stop()
+    call(current, PUT, key=b"acknowledged")
+    for member in lost:
+        member.kill()
+    behind.spawn()
+    shutil.rmtree(lost[0].wal_dir())
+    lost[0].spawn()
+    assert f"restart {current.name} once with --force-new-cluster" in refusal(lost[0])

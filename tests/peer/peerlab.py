@@ -86,6 +86,9 @@ class FakeHost:
         index = self.index
         yield index and OutgoingSnapshot(message, len(index), chunks(index), image=True)
 
+    def origin(self) -> int:
+        return 0
+
     def is_removed(self, member: int) -> bool:
         return member in self.removed
 

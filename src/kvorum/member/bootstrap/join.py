@@ -8,6 +8,7 @@ log.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from typing import Final
 
 from kvorum.common.config import ServerConfig
@@ -47,9 +48,7 @@ async def join(
             "discovery URL should not be set when joining existing initial cluster"
         )
     running, local = await _ask_who_we_are(initial, http, matcher)
-    # Members publish their client URLs once they take part, so this ID may have voted.
-    if any(member.id == local and member.client_urls for member in running.members):
-        raise LostLog(f"member {local:x} has run before, but its data directory is empty")
+    _check_is_new(member for member in running.members if member.id == local)
     # The operator has added this member before starting it, so it is on the list.
     others = [member for member in running.members if member.id != local]
     queries = PeerQueries(http, config.request_timeout)
@@ -65,6 +64,14 @@ async def join(
     return BootstrappedCluster(local, running.id, remotes=others)
 
 
+def _check_is_new(own: Iterable[ClusterMember]) -> None:
+    """Raise LostLog if the cluster's records of this member show that it may have voted. Members
+    publish their client URLs once they take part."""
+    for member in own:
+        if member.client_urls:
+            raise LostLog(f"member {member.id:x} has run before, but its data directory is empty")
+
+
 async def _ask_who_we_are(
     initial: InitialCluster, http: HttpClient, matcher: UrlMatcher
 ) -> tuple[RunningCluster, MemberID]:
@@ -77,6 +84,8 @@ async def _ask_who_we_are(
     this one, the first refusal is raised.
     """
     refused: CannotJoin | None = None
+    own_urls = [str(url) for url in initial.members[initial.name]]
+    listed: list[ClusterMember] = []
     # All rounds share one iterator, so each round continues with the URLs that have not been
     # queried yet.
     urls = iter(initial.others_urls())
@@ -84,12 +93,15 @@ async def _ask_who_we_are(
         try:
             running = await PeerQueries(http, MEMBERS_TIMEOUT).cluster(urls)
         except NoCluster as error:
+            # The flags of a member that has lost its data may list the members of long ago.
+            _check_is_new(member for member in listed if same_text(member.peer_urls, own_urls))
             unanswered = CannotJoin(f"cannot fetch cluster info from peer urls: {error}")
             raise refused or unanswered from None
         try:
             return running, await _find_local(initial, running, matcher)
         except CannotJoin as error:
             refused = refused or error
+            listed += running.members
 
 
 async def _find_local(

@@ -48,7 +48,7 @@ from kvorum.member.server.errors import (
 )
 from kvorum.member.server.repair.applied_file import AppliedFile, check_log_end
 from kvorum.member.server.repair.force_flag import forces_new_cluster, record_force_flag
-from kvorum.member.server.repair.history import check_last_entry
+from kvorum.member.server.repair.history import check_last_entry, check_origin
 from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.server.repair.startup_check import (
     as_damage,
@@ -303,6 +303,10 @@ def _check_agreement(config: ServerConfig, found: _Found, applied: Index) -> Non
     last = start + len(found.log.entries)
     # Otherwise, the member would assign the indexes of acknowledged entries to new ones.
     if applied > last:
+        if found.start.term <= 1:  # the log still has its first request
+            commit = found.log.hard_state.commit
+            with as_damage(found.backend):
+                check_origin(found.backend, found.log.entries[: max(0, commit - start)])
         raise LostLog(
             f"the log ends at entry {last}, but the database contains the result of entry"
             f" {applied}: the log was truncated, or belongs to another database"

@@ -64,7 +64,7 @@ async def bootstrap(
     manifest = Manifest(Path(config.member_dir))
     warn_about_leftover_flag(config)
     check_log_is_usable(config, manifest)
-    undo_unfinished_rebuild(places.snap / FILE_NAME, manifest)
+    undo_unfinished_rebuild(places.snap / FILE_NAME, places.wal, manifest)
 
     async def identify() -> BootstrappedCluster:
         return await _identify(config, http, names or Names())

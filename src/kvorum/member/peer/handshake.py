@@ -7,7 +7,7 @@ messages.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from enum import Enum
 from typing import Final, NamedTuple
 
@@ -26,9 +26,13 @@ IMAGES: Final = "X-Kvorum-Database"
 """The format of a database file (`kvorum.member.backend.image.FORMAT`). When a member opens a
 stream, this header says which format it can use in addition to bbolt's. With a snapshot, it says
 which format the file has. etcd ignores this header."""
+ORIGIN: Final = "X-Kvorum-Origin"
+"""A number for the sender's history, if it is known. Unlike the cluster ID, it changes with every
+restore. etcd ignores this header."""
 
 INCOMPATIBLE_VERSION: Final = "incompatible version"
 CLUSTER_ID_MISMATCH: Final = "cluster ID mismatch"
+ORIGIN_MISMATCH: Final = "the cluster was restored, and one of the two members is from before that"
 REMOVED_MEMBER: Final = "cannot process message from removed member"
 
 _NO_HEADER: Final = Version(2, 0)
@@ -59,13 +63,14 @@ class StreamKind(Enum):
 
 class Identity(NamedTuple):
     """How a member identifies itself: its id, its cluster's id, its peer URLs, and the etcd release
-    whose protocol it uses."""
+    whose protocol it uses. ``origin`` returns the value for `ORIGIN`, or 0."""
 
     local: MemberID
     cluster_id: int
     urls: tuple[str, ...] = ()
     version: str = ETCD_VERSION
     min_cluster: str = MIN_CLUSTER_VERSION
+    origin: Callable[[], int] = lambda: 0
 
     @property
     def cluster_text(self) -> str:
@@ -80,6 +85,8 @@ class Identity(NamedTuple):
         }
         if self.urls:
             headers[PEER_URLS] = ",".join(self.urls)
+        if origin := self.origin():
+            headers[ORIGIN] = str(origin)
         return headers
 
     def stream_headers(self, to: MemberID) -> dict[str, str]:
@@ -118,6 +125,8 @@ def check_compatibility(us: Identity, headers: Mapping[str, str]) -> Incompatibi
         return Incompatibility(INCOMPATIBLE_VERSION, f"local version is too low: {versions}")
     if headers.get(CLUSTER_ID.lower(), "") != us.cluster_text:
         return Incompatibility(CLUSTER_ID_MISMATCH, CLUSTER_ID_MISMATCH)
+    if us.origin() and headers.get(ORIGIN.lower()) not in (None, str(us.origin())):
+        return Incompatibility(ORIGIN_MISMATCH, ORIGIN_MISMATCH)
     return None
 
 

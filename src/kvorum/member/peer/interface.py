@@ -95,6 +95,9 @@ class Host(Protocol):
         Without it, the receiver has to read the whole database. Open it before the database: the
         index may lack some of the latest keys, but must not be ahead of the database."""
 
+    def origin(self) -> int:
+        """Return the value for `handshake.ORIGIN`, or 0 if it is unknown."""
+
     def is_removed(self, member: MemberID) -> bool:
         """Whether the member once belonged to the cluster and was removed."""
 

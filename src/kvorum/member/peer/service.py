@@ -62,6 +62,11 @@ _STREAMS: Final = "/raft/stream/"
 _SNAPSHOT: Final = "/raft/snapshot"
 _UPLOADS: Final = (_SNAPSHOT, IMAGE_PATH, INDEX_PATH)
 _PROBING: Final = "/raft/probing"
+_REFUSAL_MESSAGES: Final = {
+    handshake.INCOMPATIBLE_VERSION: "failed version compatibility check",
+    handshake.CLUSTER_ID_MISMATCH: "request cluster ID mismatch",
+    handshake.ORIGIN_MISMATCH: "rejected a member with another history",
+}
 _BROWSER_HEADERS: Final = frozenset(("origin", "referer", "accept-language", "sec-fetch-mode"))
 """Browsers send at least one of these, whatever a page does, and members send none. Otherwise, a
 page could use DNS rebinding to propose entries, or to read those that a leader sends."""
@@ -137,9 +142,10 @@ class PeerService:
         refusal = handshake.check_compatibility(us, headers)
         if refusal is None:
             return None
-        mismatch = refusal.text == handshake.CLUSTER_ID_MISMATCH
+        if refusal.text == handshake.ORIGIN_MISMATCH and (sender := handshake.sender_of(headers)):
+            self._ctx.host.report_sender(*sender)  # this member may be the one that has to stop
         self._lg.warn(
-            "request cluster ID mismatch" if mismatch else "failed version compatibility check",
+            _REFUSAL_MESSAGES[refusal.text],
             local_member_cluster_id=us.cluster_text,
             local_member_server_version=us.version,
             local_member_server_minimum_cluster_version=us.min_cluster,

@@ -608,7 +608,7 @@ def make_repair(
         members=members,
         host=host,
         checkpoints=checkpoints,
-        history=History(consensus.raft.core.log, applier, state.backend),
+        history=History(consensus.raft.core.log, applier, state.backend, lambda: state.store.rev),
         records=state.records,
         peers=PeerClient(given.http, state.cluster.id),
         tasks=given.reactions.tasks,

@@ -94,3 +94,8 @@ def select(directory: Path, index: int) -> list[SegmentName]:
         if after.sequence != before.sequence + 1:
             raise BrokenSequence(directory, f"a segment is missing between {before} and {after}")
     return names[start:]
+
+
+def has_first_segment(directory: Path) -> bool:
+    """Whether there is a log from which no segment has been purged."""
+    return exists(directory) and list_segments(directory)[0].sequence == 0

@@ -197,6 +197,8 @@ def check_history(directory: Path) -> None:
         snapshots, _ = _scan(sources, may_end_torn=True)
     terms = [START.term, *(entry.term for entry in log.entries)]
     for snapshot in snapshots:
+        if snapshot.term == 1:  # before the first election
+            raise EntryGap(directory, "the log began with the data of a backup")
         if terms[snapshot.index : snapshot.index + 1] != [snapshot.term]:
             raise EntryGap(directory, f"a snapshot has replaced the entries up to {snapshot.index}")
 

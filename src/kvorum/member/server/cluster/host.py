@@ -29,6 +29,7 @@ class PeerHost:
     installer: SnapshotInstaller
     source: SnapshotSource
     on_removed: Callable[[], None]
+    get_origin: Callable[[], int] = lambda: 0
     is_in_doubt: Callable[[], bool] = lambda: False
     on_snapshot_failed: Callable[[], None] = lambda: None
     on_sender: Callable[[MemberID, Sequence[str]], None] = lambda member, urls: None
@@ -104,6 +105,9 @@ class PeerHost:
             raise BackendError("the database is being replaced")
         if self.is_in_doubt():
             raise BackendError("this member's own data is in doubt")
+
+    def origin(self) -> int:
+        return self.get_origin()
 
     def is_removed(self, member: MemberID) -> bool:
         return member in self.cluster.removed

@@ -6,6 +6,7 @@ import time
 from enum import Enum, auto
 from pathlib import Path
 from shlex import join, quote
+from typing import Final
 
 from kvorum.common.config import ServerConfig
 from kvorum.member.backend import FILE_NAME
@@ -14,6 +15,11 @@ from kvorum.member.server.repair.applied_file import AppliedFile
 from kvorum.member.server.repair.rejoin import ClusterView
 from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX, REJOIN_REQUEST
 from kvorum.member.wal.names import FORMER_LOG_PREFIX, exists
+
+FORKED: Final = (
+    "This member has committed other writes than some of the others. To give up its writes, remove"
+    " it from the cluster, and add it again. To give up theirs, continue with this member alone."
+)
 
 
 class Remains(Enum):

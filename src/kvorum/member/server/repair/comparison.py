@@ -91,6 +91,7 @@ class Comparison:
         return json_response(
             {
                 "member": self._cluster.local,
+                "members": sorted(self._cluster.members),
                 "epoch": self._checkpoints.epoch,
                 "base": self._checkpoints.base,
                 "checkpoints": self._checkpoints.up_to(index),
@@ -157,6 +158,9 @@ class Comparison:
             fields = json_of(await self._peers.request(member.peer_urls, path))
             # Another member may have taken over the URL, and must not be counted twice.
             if fields["member"] != member.id:
+                return None
+            # It is far behind, or runs on its own, like a founder that has lost its directory.
+            if local not in fields["members"]:
                 return None
             rows = [Checkpoint(*map(int, row)) for row in fields["checkpoints"][: 2 * MAX_SENT]]
             if local in fields["outliers"]:

@@ -5,13 +5,16 @@ term 1. Files from before it then have plausible indexes and terms, and Raft wou
 So each database records which history it belongs to:
 
 - The *origin* is the checksum of the history's first request, which has a random ID. It is the same
-  on all members, and a starting member compares it with the others (`log_loss`).
+  on all members. A starting member compares it with the others (`log_loss`), and members with
+  different origins exchange no Raft messages (`peer.handshake`).
+- The *first revision* is that of the backup, or 1 for a cluster that began empty. It identifies the
+  history of a restored member that has no origin yet.
 - The checksum of the last applied entry ties the database to its log.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 from zlib import crc32
 
@@ -30,6 +33,9 @@ _PENDING: Final = -1
 """The origin until the first request is applied."""
 _ENTRY_END_BYTES: Final = 64
 """How much of each end of an entry is read. The ID of its request is at one of them."""
+_UNRELATED: Final = (
+    "one of them is from before a restore or a rollback. If you can, put the right file back"
+)
 
 
 class _Row(NamedTuple):
@@ -38,6 +44,7 @@ class _Row(NamedTuple):
     origin: int = UNKNOWN
     applied: int = 0
     checksum: int = 0
+    first_revision: int = UNKNOWN
 
 
 def checksum_of(entries: Sequence[Entry]) -> int:
@@ -53,22 +60,46 @@ def checksum_of(entries: Sequence[Entry]) -> int:
 
 def check_last_entry(backend: MetaBackend, entry: Entry) -> None:
     """Raise UnrelatedLog if the database has applied another entry in place of this one."""
-    row = _read(backend)
-    if row.applied == entry.index and row.checksum != checksum_of([entry]):
-        raise UnrelatedLog(
-            f"entry {entry.index} of the log is not the one that the database has applied: one of"
-            " them is from before a restore or a rollback. If you can, put the right file back"
-        )
+    if is_other_entry(backend.get(Bucket.META, HISTORY), entry):
+        why = f"entry {entry.index} of the log is not the one that the database has applied"
+        raise UnrelatedLog(f"{why}: {_UNRELATED}")
+
+
+def is_other_entry(stored: bytes | None, entry: Entry) -> bool:
+    """Whether a database with this value of `HISTORY` has applied another entry in place of this
+    one."""
+    row = _decode(stored)
+    return row.applied == entry.index and row.checksum != checksum_of([entry])
+
+
+def check_origin(backend: MetaBackend, committed: Iterable[Entry]) -> None:
+    """Raise UnrelatedLog if the database's history did not begin with these entries."""
+    origins = {_read(backend).origin, _origin_of(committed)}
+    if len(origins) > 1 and min(origins) > UNKNOWN:
+        raise UnrelatedLog(f"the log and the database began with different requests: {_UNRELATED}")
+
+
+def _origin_of(entries: Iterable[Entry]) -> int:
+    requests = (entry for entry in entries if entry.term > 1 and entry.data)
+    return next((1 + checksum_of([entry]) for entry in requests), _PENDING)
 
 
 def _read(backend: MetaBackend) -> _Row:
-    return _Row(*map(int, (backend.get(Bucket.META, HISTORY) or b"").split()))
+    return _decode(backend.get(Bucket.META, HISTORY))
+
+
+def _decode(stored: bytes | None) -> _Row:
+    return _Row(*map(int, (stored or b"").split()))
 
 
 class History:
-    """A subscriber of applied batches, which keeps the row of a running member."""
+    """A subscriber of applied batches, which keeps the row of a running member. ``revision``
+    returns the store's revision."""
 
-    def __init__(self, log: RaftLog, applier: LogApplier, backend: MetaBackend) -> None:
+    def __init__(
+        self, log: RaftLog, applier: LogApplier, backend: MetaBackend, revision: Callable[[], int]
+    ) -> None:
+        self._revision = revision
         self._log = log
         self._applier = applier
         self._backend = backend
@@ -79,23 +110,33 @@ class History:
         """The origin, or `UNKNOWN`."""
         return max(self._origin, UNKNOWN)
 
+    @property
+    def first_revision(self) -> int:
+        """The first revision, or `UNKNOWN`. A joining member may still get any history."""
+        began_empty = self._log.first_index() == 1 and self._log.committed > 0
+        is_known = self.origin or self._first_revision > 1 or began_empty
+        return self._first_revision if is_known else UNKNOWN
+
     def restore(self) -> None:
         self._index = index = self._applier.index
         # A restored database may still have the row of the former history.
         is_new = not index or self._log.term(index) == 1
-        self._origin = _PENDING if is_new else _read(self._backend).origin
+        row = _Row(_PENDING, first_revision=self._revision()) if is_new else _read(self._backend)
+        self._origin, self._first_revision = row.origin, row.first_revision
+        # A database that is being rebuilt needs its origin before the member takes part.
+        self._find_origin(self._log.committed)
 
     def applied(self, batch: Applied) -> None:
-        if self._origin != _PENDING:
+        self._find_origin(batch.index)
+
+    def _find_origin(self, committed: Index) -> None:
+        if self._origin != _PENDING or committed <= self._index:
             return
-        first, self._index = Index(self._index + 1), batch.index
+        first, self._index = Index(self._index + 1), committed
         if first < self._log.first_index():
             self._origin = UNKNOWN  # a snapshot is about to replace these entries
-            return
-        for entry in self._log.slice(first, Index(batch.index + 1), NO_LIMIT):
-            if entry.term > 1 and entry.data:
-                self._origin = 1 + checksum_of([entry])
-                return
+        else:
+            self._origin = _origin_of(self._log.slice(first, Index(committed + 1), NO_LIMIT))
 
     def save(self) -> None:
         """Add the row to the transaction that the backend is about to commit."""
@@ -104,6 +145,6 @@ class History:
             row = _Row(self._origin, index, checksum_of(log.slice(index, Index(index + 1), 0)))
         elif (stored := _read(self._backend)).applied == index:
             row = stored._replace(origin=self._origin)
-        value = b"%d %d %d" % row
+        value = b"%d %d %d %d" % row._replace(first_revision=self._first_revision)
         if value != self._backend.get(Bucket.META, HISTORY):
             self._backend.put(Bucket.META, HISTORY, value)

@@ -25,6 +25,7 @@ from kvorum.common.h2.server.http import HttpRequest, HttpResponse, text_respons
 from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.membership import RaftCluster
+from kvorum.member.peer.http_client import HttpReply
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.types import NONE, EntryID, Message, MsgType
 from kvorum.member.server.errors import BadDataDirectory, LostLog
@@ -33,6 +34,11 @@ from kvorum.member.server.repair.peer_requests import NOT_KVORUM, PeerClient, js
 
 PATH: Final = "/kvorum/acknowledgements/"
 """Followed by the ID of the member that asks, in hex."""
+_OTHER_HISTORY: Final = (
+    "the cluster was restored or created again, and either this member or member {:x} has files"
+    " from before that. If it is this one, move its data directory away, and start it with"
+    " --initial-cluster-state=existing. Otherwise, stop all former members first"
+)
 
 lg = get_logger(__name__)
 
@@ -50,7 +56,7 @@ class _Received:
 class Witness(NamedTuple):
     """What another member knows: what it has received from this one, the last entry on its disk,
     its last committed entry, and whether this one is the only voter. ``ack_entry_term`` is the term
-    of the acknowledged entry, or 0 if it is unknown. ``origin`` is that of its `history`."""
+    of the acknowledged entry, or 0 if it is unknown. The last two describe its `history`."""
 
     member: int
     vote_term: int
@@ -63,6 +69,16 @@ class Witness(NamedTuple):
     commit_index: int
     is_only_voter: int
     origin: int
+    first_revision: int
+
+
+def parse_witness(reply: HttpReply | None) -> Witness | None:
+    """Return the content of a response to `PATH`, or None if there is no valid one."""
+    try:
+        fields: Any = json_of(reply)
+        return Witness._make([int(fields[name]) for name in Witness._fields])
+    except (ValueError, TypeError, KeyError, OverflowError):
+        return None
 
 
 @dataclass(eq=False, repr=False)
@@ -75,6 +91,7 @@ class LogLossDetector:
     peers: PeerClient
     ignored: frozenset[MemberID] = frozenset()
     origin: Callable[[], int] = lambda: UNKNOWN
+    first_revision: Callable[[], int] = lambda: UNKNOWN
     _received: dict[MemberID, _Received] = field(default_factory=dict)
     _awaited: set[MemberID] = field(default_factory=set)
     has_caught_up: bool = False
@@ -124,6 +141,7 @@ class LogLossDetector:
             commit_index=log.committed,
             is_only_voter=int(self.cluster.voters() == [member]),
             origin=self.origin(),
+            first_revision=self.first_revision(),
         )
         return json_response(witness._asdict())
 
@@ -133,7 +151,11 @@ class LogLossDetector:
         for witness in await asyncio.gather(*[self._ask(url) for url in urls]):
             if witness is None or witness.member == self.raft.id or witness.member in self.ignored:
                 continue
-            self._check_origin(witness)
+            if self._has_other_history(witness):
+                if self.has_caught_up:
+                    continue  # a majority has this member's history
+                # Only an operator knows which history is the current one, so nothing is repaired.
+                raise BadDataDirectory(_OTHER_HISTORY.format(witness.member))
             self._check_received(witness)
             if not self.has_caught_up:
                 self._restrict_votes(witness)
@@ -170,22 +192,15 @@ class LogLossDetector:
         reply = await self.peers.request([url], f"{PATH}{self.raft.id:x}")
         if reply is not None and reply.status == NOT_KVORUM:
             self._stop_waiting_for(one.id for one in self.cluster.others() if url in one.peer_urls)
-        try:
-            fields: Any = json_of(reply)
-            return Witness._make([int(fields[name]) for name in Witness._fields])
-        except (ValueError, TypeError, KeyError, OverflowError):
-            return None
+        return parse_witness(reply)
 
-    def _check_origin(self, witness: Witness) -> None:
-        """Only an operator knows which history is the current one, so nothing is repaired."""
+    def _has_other_history(self, witness: Witness) -> bool:
         origins = {self.origin(), witness.origin}
-        if len(origins) > 1 and UNKNOWN not in origins:
-            raise BadDataDirectory(
-                f"the cluster was restored or created again, and either this member or member"
-                f" {witness.member:x} has files from before that. If it is this one, move its data"
-                " directory away, and start it with --initial-cluster-state=existing. Otherwise,"
-                " stop all former members first"
-            )
+        revisions = {self.first_revision(), witness.first_revision}
+        is_other_backup = len(revisions - {UNKNOWN}) > 1
+        # Members with the same origin have the same log. If they were restored from different
+        # backups, the `comparison` decides.
+        return len(origins) > 1 and (UNKNOWN not in origins or is_other_backup)
 
     def _check_received(self, witness: Witness) -> None:
         term, last = self.raft.term, self.raft.log.last_index()
@@ -223,6 +238,10 @@ class LogLossDetector:
         log, index = self.raft.log, Index(witness.ack_index)
         if index > log.last_index():
             return False
+        # No rollback changes a committed entry. If this one differs, the others have lost writes,
+        # and the `comparison` reports a fork.
+        if index <= log.committed:
+            return True
         return not witness.ack_entry_term or log.term(index) in (None, witness.ack_entry_term)
 
     def _restrict_votes(self, witness: Witness) -> None:

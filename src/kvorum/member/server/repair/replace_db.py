@@ -19,11 +19,21 @@ from kvorum.common.log import get_logger
 from kvorum.common.net.urls import parse_url
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import MemberID
-from kvorum.member.backend import FILE_NAME, INDEX_NAME, Backend, Bucket, CorruptError, pages
+from kvorum.member.backend import (
+    FILE_NAME,
+    INDEX_NAME,
+    Backend,
+    BackendError,
+    Bucket,
+    CorruptError,
+    pages,
+)
+from kvorum.member.backend.bucket import HISTORY
 from kvorum.member.backend.check import CorruptRecords, check_file
 from kvorum.member.backend.database import LOCK_SUFFIX
-from kvorum.member.backend.image import FORMAT
+from kvorum.member.backend.image import FORMAT, image_value
 from kvorum.member.backend.sums import SIZE, is_sound
+from kvorum.member.membership import FutureVersion, RaftCluster
 from kvorum.member.membership.changes import removed_by
 from kvorum.member.membership.v2store import removed_in
 from kvorum.member.mvcc.integrity import damaged_revisions
@@ -35,6 +45,7 @@ from kvorum.member.raft.types import NONE, HardState, Snapshot, SnapshotMetadata
 from kvorum.member.server.apply.meta import CONSISTENT_INDEX
 from kvorum.member.server.errors import BadDataDirectory, LostLog
 from kvorum.member.server.repair.applied_file import AppliedFile, check_log_end
+from kvorum.member.server.repair.history import is_other_entry
 from kvorum.member.server.repair.manifest import Fault, Manifest
 from kvorum.member.server.repair.peer_requests import NOT_KVORUM, PeerClient
 from kvorum.member.server.repair.records import MAX_BATCH, request_records
@@ -111,6 +122,7 @@ class DatabaseReplacer:
                 snapshot = await _download(http, url, cluster, received)
                 self._check_fits_log(snapshot.metadata)
                 usable = await asyncio.to_thread(_verified, received, converted)
+                self._check_same_history(snapshot.metadata, usable)
             except (OSError, ValueError, CorruptError, BadDataDirectory) as error:
                 raise NoDatabase(str(error) or repr(error)) from error
             self._install(snapshot, usable)
@@ -131,6 +143,21 @@ class DatabaseReplacer:
         is_dropped = at + 1 == len(terms) or terms[at + 1] < meta.term
         if meta.index <= self._log.hard_state.commit or not is_dropped:
             raise NoDatabase(f"its entry {meta.index} differs from the one in this member's log")
+
+    def _check_same_history(self, meta: SnapshotMetadata, database: Path) -> None:
+        """Raise NoDatabase if the log would continue a database from another `history`. Equal terms
+        do not rule that out, because a restore starts again at term 1."""
+        # An empty cluster and all its restores have the same entries in term 1.
+        if meta.term <= 1:
+            raise NoDatabase(
+                "it has never had a leader, so nothing shows that it has the same data"
+            )
+        entries, at = self._log.entries, meta.index - self._start.index - 1
+        if not 0 <= at < len(entries) or entries[at].term != meta.term:
+            return
+        if is_other_entry(image_value(database, Bucket.META, HISTORY), entries[at]):
+            why = "either its files or this member's are from before a restore"
+            raise NoDatabase(why, is_final=True)
 
     def _install(self, snapshot: Snapshot, database: Path) -> None:
         """Record the snapshot like one from the leader, then move its database into place. If this
@@ -224,6 +251,17 @@ def applied_index(database: Path) -> int:
         if stored and is_sound(CONSISTENT_INDEX, stored):
             return int.from_bytes(stored[:-SIZE], "big")
     return 0
+
+
+def listed_peer_urls(database: Path, local: int) -> list[str]:
+    """Return the URLs of the other members in a database, or none if it is damaged. This blocks."""
+    with suppress(BackendError, OSError, ValueError, FutureVersion):
+        check_file(database, records=True)
+        with closing(Backend(database)) as backend:
+            cluster = RaftCluster(0, MemberID(local), backend)
+            cluster.restore()
+            return [url for other in cluster.others() for url in other.peer_urls]
+    return []
 
 
 def _repairable_revisions(database: Path) -> list[bytes]:

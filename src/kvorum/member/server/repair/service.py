@@ -38,7 +38,7 @@ from kvorum.member.server.repair.manifest import Manifest
 from kvorum.member.server.repair.peer_requests import PeerClient
 from kvorum.member.server.repair.scrubber import Scrubber
 from kvorum.member.server.tasks import Tasks
-from kvorum.member.wal.names import list_segments
+from kvorum.member.wal.names import has_first_segment
 
 COMPARE_INTERVAL_SECONDS: Final = 2.0
 CONFIRM_SECONDS: Final = 0.1
@@ -131,7 +131,8 @@ class RepairService:
             self.scrubber.request()
 
     def _connect(self) -> None:
-        self.log_loss.origin = lambda: self.history.origin
+        self.log_loss.origin = self.host.get_origin = lambda: self.history.origin
+        self.log_loss.first_revision = lambda: self.history.first_revision
         self.comparison.forked = set(map(MemberID, self.manifest.facts.forked_from or ()))
         self.raft.intake.heard = self.log_loss.record
         self.store.backend.on_corruption = self._report_corruption
@@ -162,7 +163,7 @@ class RepairService:
             serve_db.PATH: self._if_trusted(send_database),
             comparison.PATH: self.comparison.handle,
             log_loss.PATH: self.log_loss.handle,
-            rejoin.PATH: self._replacer.handle,
+            rejoin.PATH: self._if_trusted(self._replacer.handle),
         }
 
     def _if_trusted(self, handler: HttpHandler) -> HttpHandler:
@@ -340,12 +341,8 @@ class RepairService:
             lg.warn("cannot record the member list in the manifest", error=error)
 
     def _can_rebuild(self) -> bool:
-        return (
-            self.manifest.facts.can_replay(self.config.max_learners) and self._has_first_segment()
-        )
-
-    def _has_first_segment(self) -> bool:
-        return list_segments(Path(self.config.wal_path))[0].sequence == 0
+        can_replay = self.manifest.facts.can_replay(self.config.max_learners)
+        return can_replay and has_first_segment(Path(self.config.wal_path))
 
     async def _finish_rebuild(self, commit: Index) -> None:
         """Record when the database is complete again, which needs no other member."""
@@ -363,7 +360,8 @@ class RepairService:
 
     def _state_at(self, latest: Checkpoint) -> list[int]:
         # A purged log allows no rebuild, so a large database need not be read.
-        records = content_checksum(self.store) if self._has_first_segment() else 0
+        is_purged = not has_first_segment(Path(self.config.wal_path))
+        records = 0 if is_purged else content_checksum(self.store)
         return [latest.applied, latest.revision, latest.tables, records]
 
     def _check_baseline(self, checkpoint: Checkpoint) -> None:

@@ -37,9 +37,10 @@ from kvorum.member.server.errors import (
     SuspectDatabase,
     UnrelatedLog,
 )
-from kvorum.member.server.repair import advice, rejoin
+from kvorum.member.server.repair import advice, log_loss, rejoin
 from kvorum.member.server.repair.force_flag import forces_new_cluster
 from kvorum.member.server.repair.manifest import Fault, Manifest
+from kvorum.member.server.repair.peer_requests import PeerClient
 from kvorum.member.server.repair.rejoin import CannotReplace, ClusterView
 from kvorum.member.server.repair.replace_db import (
     DAMAGED_TOO,
@@ -47,6 +48,7 @@ from kvorum.member.server.repair.replace_db import (
     NoDatabase,
     applied_index,
     is_older_than_snapshot,
+    listed_peer_urls,
 )
 from kvorum.member.server.repair.startup_check import REJOIN_REQUEST
 
@@ -94,6 +96,8 @@ class _Repair:
     _removed: set[MemberID] = field(default_factory=set)
     _obstacles: dict[str, str] = field(default_factory=dict)
     """By URL: why that member has not helped."""
+    _last_entries: dict[int, tuple[int, int]] = field(default_factory=dict)
+    """By member ID: the term and index at the end of its log."""
 
     def __post_init__(self) -> None:
         self._request = Path(self.config.data_dir) / REJOIN_REQUEST
@@ -109,6 +113,10 @@ class _Repair:
 
     async def run(self) -> ServerConfig:
         """Return the settings for the next attempt to start."""
+        # The manifest may be from the time when this member was alone.
+        if self._former and not (self._urls or self.manifest.facts.was_forced):
+            database = Path(self.config.snap_dir) / FILE_NAME
+            self._urls = await asyncio.to_thread(listed_peer_urls, database, self._former)
         if isinstance(self.damage, DamagedDatabase):
             try:
                 with closing(DatabaseReplacer(self.config, self.manifest)) as replacer:
@@ -121,6 +129,7 @@ class _Repair:
             await self._replace_member()
         if (view := self._successor()) is None:
             kind = DamagedDatabase if isinstance(self.damage, DamagedDatabase) else LostLog
+            await asyncio.gather(*map(self._ask_for_last_entry, self._views))
             explanation = await asyncio.to_thread(self._explain)
             raise kind(f"{self.damage}. {explanation}") from self.damage
         return await asyncio.to_thread(rejoin.prepare_to_join, self.config, view)
@@ -211,6 +220,12 @@ class _Repair:
             else:
                 self._views.append(view)
 
+    async def _ask_for_last_entry(self, view: ClusterView) -> None:
+        peers = PeerClient(self.http, view.cluster_id)
+        reply = await peers.request([view.url], f"{log_loss.PATH}{self._former:x}")
+        if (witness := log_loss.parse_witness(reply)) is not None:
+            self._last_entries[witness.member] = witness.last_term, witness.last_index
+
     def _successor(self) -> ClusterView | None:
         """Return a member list with a new member that is waiting in this one's place."""
         if forces_new_cluster(self.config):
@@ -236,6 +251,9 @@ class _Repair:
                 "--force-new-cluster needs intact files. Other members are running, so start this"
                 " one without the flag, or use the flag on one of them"
             )
+        if self.manifest.facts.forked_from:
+            loss = advice.accept_loss(self.config, self._assess_database(), has_peers=True)
+            return f"{advice.FORKED} {loss}"
         obstacles = "; ".join(f"{url}: {why}" for url, why in self._obstacles.items())
         why = f"No other member could help ({obstacles}). " if obstacles else ""
         start_others = "If other members are down, start them, then start this member again."
@@ -261,7 +279,7 @@ class _Repair:
         for view in self._views:
             # Even a learner has more than a backup.
             if running := self._running(sorted(view.members, key=lambda one: one.is_learner)):
-                force = advice.force_new_cluster(self.config, view, running[0])
+                force = advice.force_new_cluster(self.config, view, self._most_recent(running))
                 return f"{why}{start_others} {force}"
         loss = advice.accept_loss(self.config, remains, has_peers=bool(obstacles))
         if not obstacles and self.manifest.facts.peer_urls is None:
@@ -275,6 +293,13 @@ class _Repair:
             f"{why}{start_others} Only if they are permanently lost, continue with this member"
             f" alone. {loss}"
         )
+
+    def _most_recent(self, members: list[ClusterMember]) -> ClusterMember:
+        """Return the member with the most up-to-date log (Raft paper, section 5.4.1), or the first
+        one if that is unknown, as with etcd."""
+        if any(member.id not in self._last_entries for member in members):
+            return members[0]
+        return max(members, key=lambda member: self._last_entries[member.id])
 
     def _running(self, members: list[ClusterMember]) -> list[ClusterMember]:
         urls = {view.url for view in self._views}

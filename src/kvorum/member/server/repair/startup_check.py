@@ -51,10 +51,12 @@ from kvorum.member.server.errors import (
 )
 from kvorum.member.server.repair.force_flag import forces_new_cluster
 from kvorum.member.server.repair.manifest import Fault, Manifest
-from kvorum.member.wal.names import exists
+from kvorum.member.wal.names import exists, has_first_segment
 
 QUARANTINE_SUFFIX: Final = ".damaged"
 """The suffix of files and directories that were replaced."""
+UNDONE_SUFFIX: Final = ".undone"
+"""The suffix of a database whose rebuild was undone."""
 UNFINISHED_RESTORE: Final = "restoring"
 """The directory that ``snapshot restore`` writes, and renames to ``member`` when it is complete."""
 REJOIN_REQUEST: Final = "joining-again"
@@ -91,7 +93,7 @@ def _suspect(database: Path, why: object) -> SuspectDatabase:
     return SuspectDatabase(f"the database {database} may have wrong records: {why}")
 
 
-def undo_unfinished_rebuild(database: Path, manifest: Manifest) -> None:
+def undo_unfinished_rebuild(database: Path, wal: Path, manifest: Manifest) -> None:
     """If a rebuild has failed or was interrupted, put the damaged database back, which has more
     data. This can be repeated after an interruption. Raises LockedError, OSError."""
     facts = manifest.facts
@@ -99,13 +101,18 @@ def undo_unfinished_rebuild(database: Path, manifest: Manifest) -> None:
     # A file that is still empty is what the start is about to fill.
     if not (has_failed or (facts.is_rebuilding and database.exists() and database.stat().st_size)):
         return
+    # The rebuild could not be repeated. It may have finished long ago, if the manifest is outdated.
+    if not has_failed and exists(wal) and not has_first_segment(wal):
+        return
+    undone = database.with_name(database.name + UNDONE_SUFFIX)
     damaged = database.with_name(database.name + QUARANTINE_SUFFIX)
     fault = facts.last_fault if has_failed else facts.fault or facts.last_fault
     with _locked(database):
         database.with_name(INDEX_NAME).unlink(missing_ok=True)
         if not facts.can_undo_rebuild:
-            database.unlink()
+            database.replace(undone)
         elif damaged.exists():
+            database.replace(undone)
             damaged.replace(database)
         elif has_failed:
             fault = Fault.SUSPECT  # either it has been put back, or this is the incomplete one
