@@ -23,7 +23,7 @@ from kvorum.common.h2.server.call import CALL_MEMORY
 from kvorum.common.h2.server.connection import ServerConnection
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import MemberID
-from kvorum.member.server.consensus.proposer import Proposer
+from kvorum.member.server.consensus.proposer import NOBODY, Proposer
 from kvorum.member.server.consensus.request import RequestIds
 
 LIMITS = Limits()
@@ -173,6 +173,8 @@ def test_a_canceled_write_counts_until_it_has_left_the_log() -> None:
     assert len(proposer.waiting) == 3
     assert wire.conn.choked
     woken = wire.woken
+    for proposal in proposer.waiting.values():
+        proposal.caller = NOBODY  # the log of slow requests replaces callers, too
     proposer.done(next(iter(proposer.waiting)))
     assert (wire.conn.choked, wire.woken) == (False, woken + 1)
     wire.conn.lost()

@@ -96,8 +96,10 @@ class MemoryBudget:
     @property
     def is_congested(self) -> bool:
         """Whether clients with many running requests should wait."""
-        is_busy = self.calls > MAX_CALLS or self.charged > MAX_CHARGED
-        return is_busy or self.requests > self._request_limit() // 2
+        return self.charged > MAX_CHARGED or self._has_many_requests()
+
+    def _has_many_requests(self) -> bool:
+        return self.calls > MAX_CALLS or self.requests > self._request_limit() // 2
 
     @property
     def delays_large_requests(self) -> bool:
@@ -147,7 +149,7 @@ class MemoryBudget:
         """Close stalled connections if others are waiting for their memory."""
         now = self.clock()
         self.requests -= self._canceled.expire(now)
-        if not self.is_congested:
+        if not self._has_many_requests():
             self._uncongested_at = now
         self._is_stuck = now - self._uncongested_at >= PAUSE_SECONDS
         if self.waiting:
@@ -203,7 +205,7 @@ class MemoryBudget:
         self._is_waking = False
         self._peak_since_wake = self.used
         due: list[Callback] = []
-        if not self.is_congested:
+        if not self._has_many_requests():
             self._uncongested_at, self._is_stuck = self.clock(), False
         while self._paused and len(due) < _WAKE_COUNT and not self.delays_large_requests:
             due.append(self._paused.popitem(last=False)[0])

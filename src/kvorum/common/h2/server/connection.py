@@ -146,7 +146,7 @@ class ServerConnection(Endpoint):
         short_end = end if self.short and self.recv_left >= end and not self._assembly.sid else 0
         heads: dict[bytes, RequestHead] = self._heads
         streams = self.streams
-        max_size = self._max_size
+        max_size = min(self._max_size, self.admitted_bytes + PREFIX_SIZE)
         room = self.max_streams
         while end - pos >= 9:
             if done_some and self.must_stop():
@@ -187,9 +187,6 @@ class ServerConnection(Endpoint):
                         and _unpack_prefix(data, body) == (0, size - 5)
                         and (stream.expected is None or stream.expected == size)
                     ):
-                        if size - PREFIX_SIZE > self.admitted_bytes:
-                            self.postpone()
-                            break
                         self.recv_left -= size
                         cast(Call, stream).receive_whole(data[body + PREFIX_SIZE : stop])
                         pos = stop

@@ -48,6 +48,7 @@ from kvorum.member.server.kv.ranges import (
 )
 from kvorum.member.server.kv.refusals import (
     MAX_ATTACHED,
+    RANGE_KEYS,
     RangeStreamFiltersUnsupported,
     RangeStreamUnsupported,
     TooManyAttached,
@@ -238,7 +239,11 @@ class KVService:
             if kind == PUT and (request.prev_kv or request.ignore_value):
                 size += store.size_of(request.key)
             elif kind == RANGE or (kind == DELETE and request.prev_kv):
-                size += store.largest if request.range_end else store.size_of(request.key)
+                if not request.range_end:
+                    size += store.size_of(request.key)
+                else:
+                    is_empty = not store.index.width(request.key, request.range_end)
+                    size += RANGE_KEYS * KEY_COST if is_empty else store.largest
             if size >= LARGE:  # the rest is read later
                 break
         call.charge(size)

@@ -118,6 +118,7 @@ class Proposal:
         self.kind = kind
         self.request = request
         self.caller = caller
+        self.pinned: Call | None = None  # separate, because ``caller`` is wrapped if it waits long
         self.data = data
         self.started = started
         self.leaders_own = False
@@ -203,6 +204,7 @@ class Proposer:
         waiting[request_id] = proposal
         self._bytes += size
         if isinstance(caller, Call):
+            proposal.pinned = caller
             caller.pin()
         entries = self._entries
         if not entries:
@@ -288,8 +290,8 @@ class Proposer:
         proposal = self.waiting.pop(request_id, None)
         if proposal is not None:
             self._bytes -= len(proposal.data)
-            if isinstance(proposal.caller, Call):
-                proposal.caller.unpin()
+            if proposal.pinned is not None:
+                proposal.pinned.unpin()
         return proposal
 
     def demoted(self) -> None:
