@@ -45,3 +45,9 @@ def test_an_incremental_backup_fails(view: ReadView) -> None:
     assert len(_records(view, 1, 50)) == 49
     with pytest.raises(BackupError, match="lacks records"):
         _records(view, 50, LAST_REVISION)
+
+
+def test_an_incremental_backup_fails_if_it_ends_with_the_hidden_record(view: ReadView) -> None:
+    [hidden] = [n for n in range(2, LAST_REVISION) if view.get(Bucket.KEY, rev_key(n)) is None]
+    with pytest.raises(BackupError, match=f"revision {hidden}"):
+        _records(view, 50, hidden)

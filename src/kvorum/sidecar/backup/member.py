@@ -279,6 +279,8 @@ def _records(view: ReadView, after: int, until: int) -> list[Item]:
         # The last revision may be incomplete. If it is the only one, read on.
         if size >= PIECE and end:
             return found[:end]
+    if max(main_of(previous), compacted, 1) < until:
+        raise BackupError(f"the database lacks the records of revision {until}")
     return found
 
 
