@@ -89,10 +89,10 @@ def wal_dir(config: ServerConfig) -> Path:
 
 def log_entries(booted: Booted, count: int, *, commit: int | None = None) -> None:
     first = booted.storage.last_index() + 1
-    entries = [Entry(Term(1), Index(first + i), EntryType.NORMAL, b"") for i in range(count)]
+    entries = [Entry(Term(2), Index(first + i), EntryType.NORMAL, b"") for i in range(count)]
     booted.storage.append(entries)
     last = booted.storage.last_index()
-    state = HardState(Term(1), booted.cluster.local, Index(last if commit is None else commit))
+    state = HardState(Term(2), booted.cluster.local, Index(last if commit is None else commit))
     booted.wal.write(booted.wal.encode(state, entries))
 
 
@@ -100,11 +100,11 @@ def apply_to(booted: Booted, index: int) -> None:
     """Put into the database what applying the log that far leaves there."""
     cluster = RaftCluster(booted.cluster.id, booted.cluster.local, booted.backend)
     cluster.add(ClusterMember(booted.cluster.local, (PEER,), "m", ("http://c:1",)))
-    write_applied(booted.backend, Index(index), Term(1))
+    write_applied(booted.backend, Index(index), Term(2))
 
 
 def write_snapshot(booted: Booted, index: int, *, record: bool = True) -> None:
-    metadata = SnapshotMetadata(ConfState((booted.cluster.local,)), Index(index), Term(1))
+    metadata = SnapshotMetadata(ConfState((booted.cluster.local,)), Index(index), Term(2))
     booted.snapshots.save(Snapshot(build_store(()), metadata))
     if record:
         booted.wal.write(booted.wal.encode_snapshot(SnapshotRecord.of(metadata)))

@@ -221,10 +221,10 @@ def cut_to_metadata(config: ServerConfig) -> None:
 def test_a_restart_goes_on_where_the_database_ends(config: ServerConfig) -> None:
     begin(config, entries=20, applied=12)
     with booting(config) as booted:
-        assert (booted.applied, booted.term, booted.snapshot_index) == (12, 1, 0)
+        assert (booted.applied, booted.term, booted.snapshot_index) == (12, 2, 0)
         assert booted.storage.last_index() == 20
         state, conf = booted.storage.initial_state()
-        assert state == HardState(Term(1), ME, Index(20))
+        assert state == HardState(Term(2), ME, Index(20))
         assert conf == ConfState((ME,))
         assert booted.cluster.members[ME].client_urls == ("http://c:1",)
 

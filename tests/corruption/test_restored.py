@@ -121,9 +121,8 @@ def test_the_former_log_does_not_continue_a_fetched_database(
     if not can_rebuild:
         (victim.data_dir / "member" / "manifest").unlink()
     victim.spawn()
-    explanation = refusal(victim)
-    if can_rebuild:
-        assert "has files from before that" in explanation
+    reason = "has files from before that" if can_rebuild else "No other member could help"
+    assert reason in refusal(victim)
     for member in others:
         assert call(member, RANGE, key=b"abandoned").kvs[0].value == b"acknowledged"
 
@@ -192,3 +191,20 @@ def test_a_member_that_has_started_empty_is_no_source(three: list[Member]) -> No
     damaged.spawn()
     wait_for(lambda: "it has never had a leader" in damaged.log_text(), "the refusal")
     assert "replaced the damaged database" not in damaged.log_text()
+
+
+def test_a_member_that_has_started_empty_does_not_stop_the_restored_ones(
+    three: list[Member],
+) -> None:
+    empty, *healthy = three
+    restore_all(three, 0)
+    start_all(three)
+    for member in three:
+        member.stop()
+    shutil.rmtree(empty.data_dir)
+    empty.clear_log()
+    empty.spawn()
+    wait_for(lambda: "serving peer traffic" in empty.log_text(), "the empty member")
+    start_all(healthy)
+    assert "--initial-cluster-state=existing" in refusal(empty)
+    agree(healthy)

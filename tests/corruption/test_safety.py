@@ -472,7 +472,7 @@ def test_a_former_member_does_not_spoil_a_restore(three: list[Member], tmp_path:
 
     restore(others[0])
     others[0].spawn()
-    assert "Stop all former members" in refusal(others[0])
+    assert "stop all former members" in refusal(others[0])
     for member in (former, others[1]):
         restore(member)
     start_all(three)

@@ -18,6 +18,7 @@ from kvorum.common.h2.server import GrpcServer
 from kvorum.common.log import DEBUG, Log, Logger
 from kvorum.common.telemetry import Telemetry
 from kvorum.member.peer.context import Timing
+from kvorum.member.peer.handshake import HistoryID
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.peer.interface import OutgoingSnapshot, RemovedMember, WrongMember
 from kvorum.member.peer.rafthttp import Rafthttp
@@ -86,8 +87,8 @@ class FakeHost:
         index = self.index
         yield index and OutgoingSnapshot(message, len(index), chunks(index), image=True)
 
-    def origin(self) -> int:
-        return 0
+    def history_id(self) -> HistoryID:
+        return HistoryID()
 
     def is_removed(self, member: int) -> bool:
         return member in self.removed

@@ -14,7 +14,7 @@ from peer.peersite import raw_server
 from support.loops import run, story, until
 
 from kvorum.common.h2.server import HttpRequest, HttpResponse
-from kvorum.member.peer.handshake import Identity, check_compatibility, parse_id
+from kvorum.member.peer.handshake import HistoryID, Identity, check_compatibility, parse_id
 from kvorum.member.peer.http_client import HttpReply
 from kvorum.member.peer.rafthttp import MAX_REMOTES
 from kvorum.member.raft import codec
@@ -357,3 +357,20 @@ async def test_what_an_answer_to_a_message_means(
     assert failed.value == 1
     await other.close()
     await node.close()
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "is_accepted"),
+    [
+        pytest.param(HistoryID(7, 1), HistoryID(), True, id="etcd, or joining"),
+        pytest.param(HistoryID(7, 50), HistoryID(0, 50), True, id="restored, and late"),
+        pytest.param(HistoryID(7, 50), HistoryID(8, 50), False, id="restored twice"),
+        pytest.param(HistoryID(7, 1), HistoryID(0, 50), False, id="before the first election"),
+        pytest.param(HistoryID(7, 50), HistoryID(0, 1), False, id="started empty"),
+    ],
+)
+def test_histories_are_compared(one: HistoryID, other: HistoryID, is_accepted: bool) -> None:
+    pair = US._replace(history=lambda: one), US._replace(history=lambda: other)
+    for receiver, sender in (pair, pair[::-1]):
+        refusal = check_compatibility(receiver, lower(sender.request_headers()))
+        assert (refusal is None) is is_accepted

@@ -26,13 +26,12 @@ IMAGES: Final = "X-Kvorum-Database"
 """The format of a database file (`kvorum.member.backend.image.FORMAT`). When a member opens a
 stream, this header says which format it can use in addition to bbolt's. With a snapshot, it says
 which format the file has. etcd ignores this header."""
-ORIGIN: Final = "X-Kvorum-Origin"
-"""A number for the sender's history, if it is known. Unlike the cluster ID, it changes with every
-restore. etcd ignores this header."""
+HISTORY: Final = "X-Kvorum-History"
+"""The two numbers of the sender's `HistoryID`, separated by a space. etcd ignores this header."""
 
 INCOMPATIBLE_VERSION: Final = "incompatible version"
 CLUSTER_ID_MISMATCH: Final = "cluster ID mismatch"
-ORIGIN_MISMATCH: Final = "the cluster was restored, and one of the two members is from before that"
+HISTORY_MISMATCH: Final = "the cluster was restored, and one of the two members is from before that"
 REMOVED_MEMBER: Final = "cannot process message from removed member"
 
 _NO_HEADER: Final = Version(2, 0)
@@ -40,6 +39,7 @@ _NO_HEADER: Final = Version(2, 0)
 send it."""
 # As in Go, leading zeros are allowed, but their number is limited here.
 _HEX: Final = re.compile(r"[0-9a-fA-F]{1,64}")
+_HISTORY: Final = re.compile(r"([0-9]{1,20}) ([0-9]{1,20})")
 
 MAX_PEER_URLS: Final = 64
 """Maximum number of peer URLs to accept from a member's header. Others are ignored."""
@@ -61,16 +61,32 @@ class StreamKind(Enum):
         return "stream Message" if self is StreamKind.MESSAGE else "stream MsgApp v2"
 
 
+class HistoryID(NamedTuple):
+    """Unlike the cluster ID, this changes with every restore. `repair.history` explains the fields.
+    0 means that one is unknown."""
+
+    origin: int = 0
+    first_revision: int = 0
+
+    def conflicts_with(self, other: HistoryID) -> bool:
+        """Whether the log of one member must not be applied to the database of the other."""
+        # These get the same log. If they were restored from different backups, a majority decides.
+        if self.origin == other.origin:
+            return False
+        revisions = {self.first_revision, other.first_revision} - {0}
+        return bool(self.origin and other.origin) or len(revisions) > 1
+
+
 class Identity(NamedTuple):
     """How a member identifies itself: its id, its cluster's id, its peer URLs, and the etcd release
-    whose protocol it uses. ``origin`` returns the value for `ORIGIN`, or 0."""
+    whose protocol it uses. Its ``history`` becomes known while it runs."""
 
     local: MemberID
     cluster_id: int
     urls: tuple[str, ...] = ()
     version: str = ETCD_VERSION
     min_cluster: str = MIN_CLUSTER_VERSION
-    origin: Callable[[], int] = lambda: 0
+    history: Callable[[], HistoryID] = HistoryID
 
     @property
     def cluster_text(self) -> str:
@@ -85,8 +101,8 @@ class Identity(NamedTuple):
         }
         if self.urls:
             headers[PEER_URLS] = ",".join(self.urls)
-        if origin := self.origin():
-            headers[ORIGIN] = str(origin)
+        if any(history := self.history()):
+            headers[HISTORY] = " ".join(map(str, history))
         return headers
 
     def stream_headers(self, to: MemberID) -> dict[str, str]:
@@ -125,8 +141,9 @@ def check_compatibility(us: Identity, headers: Mapping[str, str]) -> Incompatibi
         return Incompatibility(INCOMPATIBLE_VERSION, f"local version is too low: {versions}")
     if headers.get(CLUSTER_ID.lower(), "") != us.cluster_text:
         return Incompatibility(CLUSTER_ID_MISMATCH, CLUSTER_ID_MISMATCH)
-    if us.origin() and headers.get(ORIGIN.lower()) not in (None, str(us.origin())):
-        return Incompatibility(ORIGIN_MISMATCH, ORIGIN_MISMATCH)
+    numbers = _HISTORY.fullmatch(headers.get(HISTORY.lower(), ""))
+    if numbers and us.history().conflicts_with(HistoryID(int(numbers[1]), int(numbers[2]))):
+        return Incompatibility(HISTORY_MISMATCH, HISTORY_MISMATCH)
     return None
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from kvorum.common.types import MemberID
+from kvorum.member.peer.handshake import HistoryID
 from kvorum.member.raft.types import Message
 
 
@@ -95,8 +96,8 @@ class Host(Protocol):
         Without it, the receiver has to read the whole database. Open it before the database: the
         index may lack some of the latest keys, but must not be ahead of the database."""
 
-    def origin(self) -> int:
-        """Return the value for `handshake.ORIGIN`, or 0 if it is unknown."""
+    def history_id(self) -> HistoryID:
+        """Return what is known of the member's history. Senders with another one are rejected."""
 
     def is_removed(self, member: MemberID) -> bool:
         """Whether the member once belonged to the cluster and was removed."""

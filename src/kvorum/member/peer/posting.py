@@ -6,8 +6,8 @@ from kvorum.member.peer.context import Contact, Context
 from kvorum.member.peer.handshake import (
     CLUSTER_ID,
     CLUSTER_ID_MISMATCH,
+    HISTORY_MISMATCH,
     INCOMPATIBLE_VERSION,
-    ORIGIN_MISMATCH,
     REMOVED_MEMBER,
 )
 from kvorum.member.peer.http_client import HttpReply
@@ -26,7 +26,7 @@ def check_posted(ctx: Context, contact: Contact, reply: HttpReply, where: str) -
     text = reply.body.decode("utf-8", "replace").rstrip("\n")
     if reply.status == 412:
         _log_incompatible(ctx, contact, reply, text)
-        if text in (INCOMPATIBLE_VERSION, CLUSTER_ID_MISMATCH, ORIGIN_MISMATCH):
+        if text in (INCOMPATIBLE_VERSION, CLUSTER_ID_MISMATCH, HISTORY_MISMATCH):
             raise PostError(text)
         raise PostError(f'unhandled error "{text}" when precondition failed')
     # etcd also returns 403 for a message to a different member, which is no reason to stop.

@@ -48,7 +48,7 @@ class Rafthttp:
         assert 0 < local < 1 << 64, local
         self.ctx = Context(
             host,
-            Identity(local, cluster_id, tuple(urls), origin=host.origin),
+            Identity(local, cluster_id, tuple(urls), history=host.history_id),
             http,
             telemetry.peer,
             telemetry.transfer,

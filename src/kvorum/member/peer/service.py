@@ -65,7 +65,7 @@ _PROBING: Final = "/raft/probing"
 _REFUSAL_MESSAGES: Final = {
     handshake.INCOMPATIBLE_VERSION: "failed version compatibility check",
     handshake.CLUSTER_ID_MISMATCH: "request cluster ID mismatch",
-    handshake.ORIGIN_MISMATCH: "rejected a member with another history",
+    handshake.HISTORY_MISMATCH: "rejected a member with another history",
 }
 _BROWSER_HEADERS: Final = frozenset(("origin", "referer", "accept-language", "sec-fetch-mode"))
 """Browsers send at least one of these, whatever a page does, and members send none. Otherwise, a
@@ -142,7 +142,7 @@ class PeerService:
         refusal = handshake.check_compatibility(us, headers)
         if refusal is None:
             return None
-        if refusal.text == handshake.ORIGIN_MISMATCH and (sender := handshake.sender_of(headers)):
+        if refusal.text == handshake.HISTORY_MISMATCH and (sender := handshake.sender_of(headers)):
             self._ctx.host.report_sender(*sender)  # this member may be the one that has to stop
         self._lg.warn(
             _REFUSAL_MESSAGES[refusal.text],

@@ -11,8 +11,8 @@ from kvorum.member.peer.framing import FrameDecoder
 from kvorum.member.peer.handshake import (
     CLUSTER_ID,
     CLUSTER_ID_MISMATCH,
+    HISTORY_MISMATCH,
     INCOMPATIBLE_VERSION,
-    ORIGIN_MISMATCH,
     SERVER_VERSION,
     StreamKind,
 )
@@ -159,7 +159,7 @@ class StreamReader:
         if stream.status == 412:
             text = stream.text
             self._log_incompatible(text, stream.headers)
-            known = text in (INCOMPATIBLE_VERSION, CLUSTER_ID_MISMATCH, ORIGIN_MISMATCH)
+            known = text in (INCOMPATIBLE_VERSION, CLUSTER_ID_MISMATCH, HISTORY_MISMATCH)
             raise _Refused(text if known else f'unhandled error "{text}" when precondition failed')
         raise _Refused(f"unhandled http status {stream.status}")
 

@@ -11,6 +11,7 @@ from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID
 from kvorum.member.backend import BackendError
 from kvorum.member.membership import RaftCluster
+from kvorum.member.peer.handshake import HistoryID
 from kvorum.member.peer.interface import OutgoingSnapshot, RemovedMember, WrongMember
 from kvorum.member.raft.types import Message, MsgType
 from kvorum.member.server.consensus.raftnode import RaftNode
@@ -29,7 +30,7 @@ class PeerHost:
     installer: SnapshotInstaller
     source: SnapshotSource
     on_removed: Callable[[], None]
-    get_origin: Callable[[], int] = lambda: 0
+    get_history_id: Callable[[], HistoryID] = lambda: HistoryID()
     is_in_doubt: Callable[[], bool] = lambda: False
     on_snapshot_failed: Callable[[], None] = lambda: None
     on_sender: Callable[[MemberID, Sequence[str]], None] = lambda member, urls: None
@@ -106,8 +107,8 @@ class PeerHost:
         if self.is_in_doubt():
             raise BackendError("this member's own data is in doubt")
 
-    def origin(self) -> int:
-        return self.get_origin()
+    def history_id(self) -> HistoryID:
+        return self.get_history_id()
 
     def is_removed(self, member: MemberID) -> bool:
         return member in self.cluster.removed

@@ -20,6 +20,7 @@ from zlib import crc32
 
 from kvorum.common.types import Index
 from kvorum.member.backend.bucket import HISTORY, Bucket
+from kvorum.member.peer.handshake import HistoryID
 from kvorum.member.raft.log import RaftLog
 from kvorum.member.raft.types import NO_LIMIT, Entry
 from kvorum.member.server.apply.meta import MetaBackend
@@ -105,17 +106,12 @@ class History:
         self._backend = backend
         self.restore()
 
-    @property
-    def origin(self) -> int:
-        """The origin, or `UNKNOWN`."""
-        return max(self._origin, UNKNOWN)
-
-    @property
-    def first_revision(self) -> int:
-        """The first revision, or `UNKNOWN`. A joining member may still get any history."""
+    def id(self) -> HistoryID:
+        """Return what is known so far. A joining member may still get any history."""
+        origin = max(self._origin, UNKNOWN)
         began_empty = self._log.first_index() == 1 and self._log.committed > 0
-        is_known = self.origin or self._first_revision > 1 or began_empty
-        return self._first_revision if is_known else UNKNOWN
+        is_known = origin or self._first_revision > 1 or began_empty
+        return HistoryID(origin, self._first_revision if is_known else UNKNOWN)
 
     def restore(self) -> None:
         self._index = index = self._applier.index

@@ -25,6 +25,7 @@ from kvorum.common.h2.server.http import HttpRequest, HttpResponse, text_respons
 from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.membership import RaftCluster
+from kvorum.member.peer.handshake import HistoryID
 from kvorum.member.peer.http_client import HttpReply
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.types import NONE, EntryID, Message, MsgType
@@ -34,11 +35,6 @@ from kvorum.member.server.repair.peer_requests import NOT_KVORUM, PeerClient, js
 
 PATH: Final = "/kvorum/acknowledgements/"
 """Followed by the ID of the member that asks, in hex."""
-_OTHER_HISTORY: Final = (
-    "the cluster was restored or created again, and either this member or member {:x} has files"
-    " from before that. If it is this one, move its data directory away, and start it with"
-    " --initial-cluster-state=existing. Otherwise, stop all former members first"
-)
 
 lg = get_logger(__name__)
 
@@ -90,8 +86,7 @@ class LogLossDetector:
     cluster: RaftCluster
     peers: PeerClient
     ignored: frozenset[MemberID] = frozenset()
-    origin: Callable[[], int] = lambda: UNKNOWN
-    first_revision: Callable[[], int] = lambda: UNKNOWN
+    history_id: Callable[[], HistoryID] = lambda: HistoryID()
     _received: dict[MemberID, _Received] = field(default_factory=dict)
     _awaited: set[MemberID] = field(default_factory=set)
     has_caught_up: bool = False
@@ -140,8 +135,8 @@ class LogLossDetector:
             commit_term=log.term(log.committed) or 0,
             commit_index=log.committed,
             is_only_voter=int(self.cluster.voters() == [member]),
-            origin=self.origin(),
-            first_revision=self.first_revision(),
+            origin=self.history_id().origin,
+            first_revision=self.history_id().first_revision,
         )
         return json_response(witness._asdict())
 
@@ -151,11 +146,8 @@ class LogLossDetector:
         for witness in await asyncio.gather(*[self._ask(url) for url in urls]):
             if witness is None or witness.member == self.raft.id or witness.member in self.ignored:
                 continue
-            if self._has_other_history(witness):
-                if self.has_caught_up:
-                    continue  # a majority has this member's history
-                # Only an operator knows which history is the current one, so nothing is repaired.
-                raise BadDataDirectory(_OTHER_HISTORY.format(witness.member))
+            if not self._shares_history(witness):
+                continue
             self._check_received(witness)
             if not self.has_caught_up:
                 self._restrict_votes(witness)
@@ -194,13 +186,21 @@ class LogLossDetector:
             self._stop_waiting_for(one.id for one in self.cluster.others() if url in one.peer_urls)
         return parse_witness(reply)
 
-    def _has_other_history(self, witness: Witness) -> bool:
-        origins = {self.origin(), witness.origin}
-        revisions = {self.first_revision(), witness.first_revision}
-        is_other_backup = len(revisions - {UNKNOWN}) > 1
-        # Members with the same origin have the same log. If they were restored from different
-        # backups, the `comparison` decides.
-        return len(origins) > 1 and (UNKNOWN not in origins or is_other_backup)
+    def _shares_history(self, witness: Witness) -> bool:
+        """Return false if the other member has a wrong history. Raises BadDataDirectory if it may
+        be this one, because only an operator knows which history is the current one."""
+        theirs = HistoryID(witness.origin, witness.first_revision)
+        if not self.history_id().conflicts_with(theirs):
+            return True
+        is_empty = theirs == HistoryID(UNKNOWN, 1)
+        if is_empty or self.has_caught_up:
+            return False
+        raise BadDataDirectory(
+            f"the cluster was restored or created again, and either this member or member"
+            f" {witness.member:x} has files from before that. If it is this one, move its data"
+            " directory away, and start it with --initial-cluster-state=existing. Otherwise,"
+            " stop all former members first"
+        )
 
     def _check_received(self, witness: Witness) -> None:
         term, last = self.raft.term, self.raft.log.last_index()

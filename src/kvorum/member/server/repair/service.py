@@ -131,8 +131,7 @@ class RepairService:
             self.scrubber.request()
 
     def _connect(self) -> None:
-        self.log_loss.origin = self.host.get_origin = lambda: self.history.origin
-        self.log_loss.first_revision = lambda: self.history.first_revision
+        self.log_loss.history_id = self.host.get_history_id = self.history.id
         self.comparison.forked = set(map(MemberID, self.manifest.facts.forked_from or ()))
         self.raft.intake.heard = self.log_loss.record
         self.store.backend.on_corruption = self._report_corruption
