@@ -17,6 +17,8 @@ from kvorum.member.server.kv.quota import LEASE_COST
 from kvorum.member.server.kv.ranges import MANY, Parts, Walk
 from kvorum.member.server.server import Server
 
+LEASES_PER_STEP = 250
+"""How many leases are listed without a pause, which takes about a millisecond."""
 _POSITIVE = (1 << 63) - 1  # a mask, because members generate only positive lease ids, like etcd
 
 
@@ -138,7 +140,7 @@ class LeaseService:
         """Iterate over all leases, in steps. If ``reader`` is set, raise an error unless it has
         read permission for the keys of every lease."""
         parts: Parts = []
-        for ids in self._lessor.leases(MANY):
+        for ids in self._lessor.leases(LEASES_PER_STEP):
             if reader is not None:
                 for lease in ids:
                     yield from self._check_keys(lease, reader)
