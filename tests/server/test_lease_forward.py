@@ -138,7 +138,7 @@ async def test_a_client_takes_no_more_than_its_share(monkeypatch: pytest.MonkeyP
     bench.http.answer = lambda asked: kept(3)
     bench.led_by(TWO)
     assert await asyncio.gather(*renewals) == [3] * 4
-    assert ended == [0, 1, 3, 2]
+    assert ended == [0, 3, 1, 2]  # a single request comes before a backlog
 
 
 @on_a_loop
