@@ -47,13 +47,14 @@ from kvorum.member.server.disk.logwriter import LogWriter
 from kvorum.member.server.kv import txn as txns
 from kvorum.member.server.kv.operations import take_apart
 from kvorum.member.server.reactions import Reactions
+from kvorum.member.server.repair import replace_db
 from kvorum.member.server.repair.log_loss import LogLossDetector
 from kvorum.member.server.repair.manifest import Manifest
 from kvorum.member.server.repair.records import RecordRepairer
 from kvorum.member.server.repair.rejoin import MemberReplacer
 from kvorum.member.server.snapshots import sending
 from kvorum.member.wal.encoder import Encoder
-from kvorum.member.wal.reading import Collector
+from kvorum.member.wal.reading import Collector, read_log
 from sim.network import SimTransport
 from sim.system import Os
 
@@ -757,6 +758,8 @@ def _log_from_entry_1_is_complete(p: Patches) -> None:
         return credulous
 
     p.wrap(Manifest, "__init__", made)
+    for module in (restart, replace_db):
+        p.set(module, "check_history", read_log)
 
 
 @bug("repair-blocks-peers", within=200, fault="damage")
