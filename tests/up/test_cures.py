@@ -148,7 +148,7 @@ def test_the_machine_has_a_new_address(
     at = decide.place(f"127.0.0.1:{port}", "192.0.2.7", "", tls=False)
     settings = decide.settings(home, "n1", at, disk=1 << 30) | decide.new_cluster("n1", at, "t")
     write(home.config, decide.render(settings) + "# my comment\n")
-    os.mkdir(home.data)
+    os.makedirs(f"{home.data}/member")
     if noted is not None:
         write(home.address, f"192.0.2.7{noted}\n")
     monkeypatch.setattr(main, "default_host", lambda: "127.0.0.3")
