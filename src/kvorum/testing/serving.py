@@ -59,6 +59,8 @@ async def _live(settings: dict[str, Any], channel: socket.socket) -> None:
         try:
             await answer(number, await getattr(hands, what)(*arguments))
         except Exception as error:
+            if member.server.failure.done():  # the request has failed before the callback has run
+                _die(member.server.failure)
             await answer(number, None, f"{type(error).__name__}: {error}")
 
 
