@@ -142,8 +142,8 @@ class PeerService:
         refusal = handshake.check_compatibility(us, headers)
         if refusal is None:
             return None
-        if refusal.text == handshake.HISTORY_MISMATCH and (sender := handshake.sender_of(headers)):
-            self._ctx.host.report_sender(*sender)  # this member may be the one that has to stop
+        if refusal.text == handshake.HISTORY_MISMATCH:
+            self._meet(headers)  # this member may be the one that has to stop
         self._lg.warn(
             _REFUSAL_MESSAGES[refusal.text],
             local_member_cluster_id=us.cluster_text,
