@@ -46,6 +46,9 @@ CONNECTIONS: Final = (1, 3, 30, 300)
 REPEATS: Final = (1, 30, 1_000, 200_000)
 """Requests per connection, as far as there is time for them."""
 SECONDS: Final = (1.0, 1.0, 1.0, 6.0)
+STREAM_FACTOR: Final = 3
+"""A flood on a single stream lasts this many times as long. What it creates stays until the stream
+ends, and on a slow machine, 200,000 watches take longer than `SECONDS` to create."""
 WIDE: Final = 1_400_000
 """Bytes of a request that is nearly as large as it may be."""
 BATCH_BYTES: Final = 1 << 16
@@ -93,6 +96,11 @@ class Flood:
     def what(self) -> str:
         return f"{self.path} with {len(self.body)} bytes"
 
+    @property
+    def _uses_one_stream(self) -> bool:
+        is_bidi = self.path in METHODS and METHODS[self.path].kind is MethodKind.BIDI_STREAM
+        return is_bidi and self.repeats > REPEATS[2]
+
     def ask(self, server: Any) -> None:
         is_peer = self.path in _PEER_PATHS
         token = server.tokens.get(self.user, "")
@@ -121,7 +129,8 @@ class Flood:
                 _Sender(stack.enter_context(socket.create_connection(("127.0.0.1", port))), batches)
                 for _ in range(self.connections)
             ]
-            deadline = time.monotonic() + self.seconds
+            factor = STREAM_FACTOR if self._uses_one_stream else 1
+            deadline = time.monotonic() + self.seconds * factor
             reads = self.behavior is not Behavior.IGNORES
             while time.monotonic() < deadline:
                 moved = sum(sender.step(reads=reads) for sender in senders)
@@ -135,7 +144,7 @@ class Flood:
         message = _message(self.body, self.is_compressed)
         per_batch = min(self.repeats, 1 + BATCH_BYTES // max(len(self.body), 256))
         is_complete = self.behavior is not Behavior.STOPS_SHORT
-        if METHODS[self.path].kind is MethodKind.BIDI_STREAM and self.repeats > REPEATS[2]:
+        if self._uses_one_stream:
             yield frame(HEADERS, END_HEADERS, 1, block)
             for _ in range(self.repeats // per_batch):
                 yield _data(1, message * per_batch, end=False)
