@@ -115,7 +115,7 @@ class WatchLimits(NamedTuple):
     step_bytes: int = 32 << 20
     """How many bytes one batch of changes, or one step of catching up, encodes and sends. This
     takes about 10 ms. The remaining watchers follow in later steps."""
-    slice_changes: int = 1000
+    slice_changes: int = 400
     """How many changes one step of catching up reads. This takes about 2 ms on the event loop."""
     slice_bytes: int = 4 << 20
     """How many bytes one step of catching up reads.
