@@ -42,7 +42,7 @@ HOT = {
         " service"
     ),
     "member/lease": "due lessor",
-    "member/mvcc": "index keyindex kv layer reading revision store stored",
+    "member/mvcc": "deletion index keyindex kv layer reading revision store stored",
     "member/mvcc/watch": "batch group hub intervals progress stream sync types wire",
     "common/pb": "fields wire",
     "member/peer": (

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 from support.embedded import Client, config_of, ending, op, read, serving, status, story
 from support.loops import until
-from support.rpc import COMPACT, DELETE_RANGE, RANGE, TXN, WATCH_PATH, Rpc
+from support.rpc import COMPACT, DELETE_RANGE, PUT, RANGE, TXN, WATCH_PATH, Rpc
 
 from kvorum.common import errors
 from kvorum.common.config import ConfigError
 from kvorum.common.h2.client.calls import StreamCall
-from kvorum.common.h2.server.budget import MemoryBudget
+from kvorum.common.h2.server.budget import Account, MemoryBudget
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import v3electionpb, v3lockpb
 from kvorum.common.pb.wire import delimited
@@ -120,6 +120,31 @@ async def test_clients_that_do_not_read_leave_room_for_others(tmp_path: Path) ->
         assert [kv.value for kv in (await client.call(RANGE, **ALL)).kvs] == VALUES[:50]
         for stranger in strangers:
             await stranger.close()
+
+
+@pytest.mark.parametrize(
+    ("rpc", "fields"),
+    [
+        (TXN, {"success": [op("put", key=b"a"), op("range", key=b"k000")]}),
+        (PUT, {"key": b"k000", "ignore_value": True, "prev_kv": True}),
+    ],
+    ids=["txn", "put"],
+)
+@story
+async def test_responses_to_writes_wait_for_room(
+    tmp_path: Path, rpc: Rpc[Any], fields: dict[str, Any]
+) -> None:
+    async with filled(tmp_path, 1) as (member, client, budget):
+        account = Account(budget)
+        account.buffer(budget.soft_limit)
+        store, slow = member.server.state.store, client.another()
+        revision = store.rev
+        response = asyncio.ensure_future(slow.call(rpc, **fields))
+        await until(lambda: budget.waiting)
+        assert store.rev == revision + 1
+        account.close()
+        assert VALUES[0] in (await response).SerializeToString()
+        await slow.close()
 
 
 @story

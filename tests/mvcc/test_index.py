@@ -165,6 +165,39 @@ def test_the_index_says_what_was_written(tmp_path: Path, seed: int) -> None:
     desk.store.backend.close()
 
 
+@pytest.mark.plain
+@pytest.mark.parametrize("seed", range(6))
+def test_a_prepared_delete_sees_all_later_changes(tmp_path: Path, seed: int) -> None:
+    desk = Desk(tmp_path, seed)
+    store, rng = desk.store, desk.rng
+    for _ in range(20):
+        key, end = desk.range()
+        end = end or b"\0"
+        for _ in range(30):
+            rng.choice([desk.change] * 30 + [desk.write, desk.compact])()
+            if rng.random() < 0.5:
+                store.index.prepare_delete(key, end)
+        expected = desk.written.pairs(key, end, store.rev)
+        txn = store.write()
+        txn.delete_range(key, end)
+        txn.end()
+        assert [previous for *_, previous in store.changes] == expected
+        desk.change()
+        desk.check()
+    store.backend.close()
+
+
+def test_one_large_delete_is_no_backlog() -> None:
+    keys = index.LayeredIndex()
+    for main in range(2, 102):
+        keys.put(b"%d" % main, rev_key(main), main, 0)
+    keys.freeze()
+    keys.delete(b"1", b"9", 102, 0)
+    assert keys.backlog == 0
+    deleted = keys.delete(*ALL, 103, 0)
+    assert keys.backlog == 2 * len(deleted) > 0
+
+
 def test_any_revision_of_a_key_with_many_is_found_in_a_few_steps() -> None:
     count = 5000
     older: dict[bytes, bytes] = {}

@@ -133,6 +133,17 @@ def test_a_batch_may_stop_after_a_request_that_can_be_slow(bench: Bench) -> None
     assert bench.apply(entries[2:]).counts == {"put": 1}
 
 
+def test_a_large_delete_is_prepared_in_steps_and_applied_at_once(bench: Bench) -> None:
+    for number in range(2500):
+        bench.propose(pb.PutRequest(key=b"k%d" % number))
+    bench.apply(bench.entries())
+    bench.propose(pb.DeleteRangeRequest(key=b"k", range_end=b"l"))
+    entries = bench.entries()
+    batches = [bench.applier.apply(entries, change_conf, until=0.0) for _ in range(3)]
+    assert [len(batch.changes) for batch in batches] == [0, 0, 2500]
+    assert [entries[0].index - batch.index for batch in batches] == [1, 1, 0]
+
+
 def test_refused_requests_are_counted_apart(bench: Bench) -> None:
     requests = (
         pb.PutRequest(key=b"a", lease=5),

@@ -189,15 +189,17 @@ class Backend(BackendReader):
         if pending == 1 or pending == self._limit:
             self._committer.arm(pending)
 
-    def put_tombstones(self, records: dict[bytes, bytes]) -> None:
+    def put_tombstones(self, rev_keys: list[bytes], records: list[bytes]) -> None:
         """Put the tombstones of many deletions into bucket ``key``.
 
         They are counted without `RECORD_COST`, so that a client cannot reach the quota by deleting
         keys to free up space.
         """
-        self._key.overlay.update(records)
-        self._key.revs += records
-        self.uncommitted += sum(map(len, records.values()))
+        overlay = self._key.overlay
+        for at, record in enumerate(records):
+            overlay[rev_keys[at]] = record
+            self.uncommitted += len(record)
+        self._key.revs += rev_keys
         self._count(len(records))
 
     def delete_revisions(self, rev_keys: Iterable[bytes]) -> None:

@@ -18,12 +18,12 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, compress, islice
-from operator import itemgetter
+from itertools import chain, islice
 from typing import Any, Final
 
 from kvorum.common.types import Item, RevKey
 from kvorum.member.backend import KEY_LIMIT, Columns
+from kvorum.member.mvcc.deletion import DeleteBatch, DeletePlan
 from kvorum.member.mvcc.keyindex import (
     LEASED,
     PUT,
@@ -39,7 +39,7 @@ from kvorum.member.mvcc.keyindex import (
     renumbered,
     revision,
 )
-from kvorum.member.mvcc.kv import create_and_version, key_of, lease_of, tombstone_head
+from kvorum.member.mvcc.kv import create_and_version, key_of, lease_of
 from kvorum.member.mvcc.layer import Layer
 from kvorum.member.mvcc.revision import (
     REV_KEY_LEN,
@@ -84,9 +84,9 @@ class LayeredIndex:
         self._new = Layer()
         self._old = Layer()
         self._long = Layer()
+        self._plans: dict[tuple[bytes, bytes], DeletePlan] = {}
         if stored is not None:
-            for key, found in stored.long_keys():
-                self._keep_long(key, found)
+            self._keep_long(dict(stored.long_keys()))
 
     def __len__(self) -> int:
         """The number of live keys."""
@@ -111,6 +111,12 @@ class LayeredIndex:
     def changes(self) -> int:
         """The number of changes in memory that are not being written to the file."""
         return len(self._new)
+
+    @property
+    def backlog(self) -> int:
+        """Like `changes`, but without those of the largest delete, which has two for each key. A
+        single request says nothing about whether the file keeps up with the writes."""
+        return len(self._new) - 2 * self._new.largest_delete
 
     def _layers(self) -> tuple[Layer, Layer, Layer]:
         """Return the layers in memory, from bottom to top."""
@@ -188,6 +194,8 @@ class LayeredIndex:
         Returns the create revision and the version of the put, and the previous live revision (None
         if there was none).
         """
+        if self._plans:
+            self._invalidate_plans(key, key)
         layer = self._new
         found = layer.newest.get(key)
         kind = LEASED if lease else PUT
@@ -216,6 +224,29 @@ class LayeredIndex:
             layer.leased[key] = lease
         return created, version, None if was_dead else revision(found)
 
+    def prepare_delete(self, key: bytes, end: bytes) -> bool:
+        """Do a few milliseconds of the work of `delete` for a range, and return whether all that
+        can be done in advance is done. This never changes the result of any other method.
+
+        The memory is kept until `delete` or `discard_prepared` is called for the same range.
+        """
+        assert end, "a single key needs no preparation"
+        plan = self._plans.get((key, end))
+        if plan is None:
+            plan = self._plans[key, end] = DeletePlan(key, None if end == TO_THE_END else end)
+        if plan.unread:
+            keys, entries, rest = self._page(*plan.unread[-1], PAGE)
+            plan.add(DeleteBatch(keys, entries), rest)
+        return not plan.unread
+
+    def discard_prepared(self, key: bytes, end: bytes) -> None:
+        self._plans.pop((key, end), None)
+
+    def _invalidate_plans(self, first: bytes, last: bytes) -> None:
+        """Must be called for every change of keys. The bounds are inclusive."""
+        for plan in self._plans.values():
+            plan.invalidate(first, last)
+
     def delete(self, key: bytes, end: bytes, main: int, sub: int) -> list[Deletion]:
         """Delete the live keys of a range, in key order.
 
@@ -223,52 +254,42 @@ class LayeredIndex:
         """
         if not end:
             return self.delete_keys((key,), main, sub)
+        while not self.prepare_delete(key, end):
+            pass
         deleted: list[Deletion] = []
-        last = None if end == TO_THE_END else end
-        start: bytes | None = key
-        while start is not None:
-            keys, entries, start = self._page(start, last, PAGE)
-            deleted += self._end_lives(keys, entries, main, sub + len(deleted))
-        # Add all keys to the set together. Adding a hundred thousand one by one would block
-        # everything else for too long.
-        self._new.dead = united(self._new.dead, list(map(itemgetter(1), deleted)))
+        keys: list[bytes] = []
+        for batch in self._plans.pop((key, end)).batches:
+            deleted += self._add_tombstones(batch, main, sub + len(deleted))
+            keys += batch.keys
+        self._mark_deleted(keys)
         return deleted
 
     def delete_keys(self, keys: Iterable[bytes], main: int, sub: int) -> list[Deletion]:
         """Delete individual keys in the given order. Otherwise the same as `delete`."""
-        deleted: list[Deletion] = []
-        for key in keys:
-            found = self._find(key)
-            if found is not None and not is_dead(found):
-                deleted += self._end_lives([key], [found], main, sub + len(deleted))
-                self._new.dead.add(key)
-        return deleted
+        entries = {key: found for key in keys if (found := self._find(key)) is not None}
+        batch = DeleteBatch(list(entries), list(entries.values()))
+        self._mark_deleted(sorted(batch.keys))
+        return self._add_tombstones(batch, main, sub)
 
-    def _end_lives(
-        self, keys: list[bytes], entries: list[KeyIndex], main: int, sub: int
-    ) -> list[Deletion]:
-        """Delete those of ``keys`` that are live. The caller must add them to ``dead``.
+    def _mark_deleted(self, keys: list[bytes]) -> None:
+        """Add ascending keys to ``dead``, which is much faster for all of them together."""
+        if keys:
+            layer = self._new
+            layer.dead = united(layer.dead, keys)
+            layer.largest_delete = max(layer.largest_delete, len(keys))
+            self._invalidate_plans(keys[0], keys[-1])
 
-        This blocks all other requests, so each step handles all keys at once, which is faster.
-        """
-        layer = self._new
-        # The entry of a key that was put once, without a lease, has this length. None are shorter.
-        if len(b"".join(entries)) > len(entries) * REV_KEY_LEN:
-            are_live = [not is_dead(found) for found in entries]
-            keys, entries = list(compress(keys, are_live)), list(compress(entries, are_live))
-            for key in compress(keys, [is_leased(found) for found in entries]):
-                layer.leased[key] = 0
+    def _add_tombstones(self, batch: DeleteBatch, main: int, sub: int) -> list[Deletion]:
+        layer, keys, suffixes = self._new, batch.keys, batch.suffixes
         # Sub revisions number the changes of a transaction, so the events are in key order.
         tombstones = tombstones_from(main, sub, len(keys))
-        after = [after_delete(entries[at], tombstones[at]) for at in range(len(keys))]
-        _update(layer.newest, keys, after)
-        _update(layer.older, tombstones, entries)
-        heads = {size: tombstone_head(size) for size in set(map(len, keys))}
-        if any(size >= KEY_LIMIT or not size for size in heads):
-            layer.long.update([key for key in keys if len(key) >= KEY_LIMIT or not key])
-        records = [heads[len(key)] + key for key in keys]
-        previous = [revision(found) for found in entries]
-        deleted: Any = zip(tombstones, keys, records, previous, strict=True)  # see `_update`
+        _update(layer.newest, keys, [tombstones[at] + suffixes[at] for at in range(len(keys))])
+        _update(layer.older, tombstones, batch.entries)
+        for key in batch.leased:
+            layer.leased[key] = 0
+        layer.long.update(batch.long)
+        # Untyped for the same reason as in `_update`.
+        deleted: Any = zip(tombstones, keys, batch.records, batch.revisions, strict=True)
         return list(deleted)
 
     # Ranges
@@ -454,6 +475,7 @@ class LayeredIndex:
         """Take over the content of another index. Reads in parts can continue."""
         self.stored, self._doubtful = other.stored, other._doubtful
         self._new, self._old, self._long = other._new, other._old, other._long
+        self._plans.clear()
 
     def replay(self, records: Iterable[Item], *, doubted: bool = False) -> int:
         """Add records that the index does not contain yet, in revision order.
@@ -462,6 +484,7 @@ class LayeredIndex:
         first revision, a compaction has deleted the earlier ones. Raises Mismatch if the index is
         `doubted` and a record contradicts it.
         """
+        self._plans.clear()
         largest = 0
         for item in records:
             rev, record = RevKey(item[0]), item[1]
@@ -534,21 +557,27 @@ class LayeredIndex:
         Returns the layer that was written, which is no longer needed.
         """
         old = self._old
-        for key in old.long:
-            self._keep_long(key, old.newest[key])
+        self._keep_long({key: old.newest[key] for key in old.long})
         self.stored = stored
         self._old = Layer()
         return old
 
-    def _keep_long(self, key: bytes, found: KeyIndex) -> None:
-        """Keep the entry of a key that is too long for the file."""
+    def _keep_long(self, entries: dict[bytes, KeyIndex]) -> None:
+        """Keep the entries of keys that are too long for the file."""
         long = self._long
-        long.newest[key] = found
-        long.names.add(key)
-        if is_dead(found):
-            long.dead.add(key)
-        elif key in long.dead:
-            long.dead.remove(key)
+        added: list[bytes] = []
+        deleted: list[bytes] = []
+        for key in sorted(entries):
+            previous, is_deleted = long.newest.get(key), is_dead(entries[key])
+            was_deleted = previous is not None and is_dead(previous)
+            if previous is None:
+                added.append(key)
+            if is_deleted and not was_deleted:
+                deleted.append(key)
+            elif was_deleted and not is_deleted:
+                long.dead.remove(key)
+        long.newest.update(entries)
+        long.names, long.dead = united(long.names, added), united(long.dead, deleted)
 
     def forget(self, main: int) -> None:
         """Remove long keys from memory that cannot be read any more after a compaction at

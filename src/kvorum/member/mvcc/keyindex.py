@@ -93,17 +93,22 @@ def after_delete(found: KeyIndex, tombstone: RevKey) -> KeyIndex:
     assert found < tombstone, f"{tombstone.hex()} is not after {found[:SLOT].hex()}"
     # A tombstone has the same bytes as the start of an entry: the revision, and the mark as the
     # kind.
+    return tombstone + deleted_suffix(found)
+
+
+def deleted_suffix(found: KeyIndex) -> bytes:
+    """Return what follows the tombstone in the entry of a key after a delete."""
     if len(found) == REV_KEY_LEN:
-        return tombstone + _DEAD_NUMBERS[1]
+        return _DEAD_NUMBERS[1]
     # Compiled, this is several times as fast as `_unpack`, and one request can delete 100,000 keys.
     depth = 0
     for at in range(_DEPTH, HEAD):
         depth = depth * 256 + found[at]
     is_known = depth + 1 < len(_DEAD_NUMBERS)
-    entry = tombstone + (_DEAD_NUMBERS[depth + 1] if is_known else _pack_numbers(0, 0, depth + 1))
+    suffix = _DEAD_NUMBERS[depth + 1] if is_known else _pack_numbers(0, 0, depth + 1)
     if len(found) > HEAD or depth % STEP == 0:
-        entry += _milestones(found, depth)
-    return entry
+        suffix += _milestones(found, depth)
+    return suffix
 
 
 def _milestones(found: KeyIndex, depth: int) -> bytes:

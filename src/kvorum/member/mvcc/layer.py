@@ -37,6 +37,8 @@ class Layer:
         more."""
         self.long: set[bytes] = set()
         """The keys that are too long for the file."""
+        self.largest_delete = 0
+        """The most keys that one operation has deleted."""
 
     def __len__(self) -> int:
         """The number of changes in memory."""

@@ -36,8 +36,9 @@ from kvorum.member.mvcc.revision import (
 MAX_HASHES: Final = 10
 """How many hashes of compactions are saved, as in etcd."""
 
+_REVISION: Final[Any] = itemgetter(0)
 _KEY: Final[Any] = itemgetter(1)
-_REVISION_AND_RECORD: Final[Any] = itemgetter(0, 2)
+_RECORD: Final[Any] = itemgetter(2)
 """Parts of a `Deletion`. With these, a loop over all of them runs in C."""
 
 
@@ -196,7 +197,7 @@ class Store(StoreReader):
         handles all keys at once where possible.
         """
         if deleted:
-            self.backend.put_tombstones(dict(map(_REVISION_AND_RECORD, deleted)))
+            self.backend.put_tombstones(list(map(_REVISION, deleted)), list(map(_RECORD, deleted)))
             self.leases.detach_all(map(_KEY, deleted))
             self.changes += deleted
         return len(deleted)

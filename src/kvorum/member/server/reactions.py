@@ -211,7 +211,7 @@ class Reactions:
         applied."""
         state = self._state
         return (
-            state.backend.uncommitted > MAX_UNCOMMITTED or state.store.index.changes > MAX_WAITING
+            state.backend.uncommitted > MAX_UNCOMMITTED or state.store.index.backlog > MAX_WAITING
         )
 
     def made_room(self) -> None:

@@ -16,6 +16,7 @@ from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb.wire import delimited, int64_field
 from kvorum.common.rounds import client_of
 from kvorum.common.types import LeaseID, Revision
+from kvorum.member.api.rpc.large_deletes import MIN_KEYS, LargeDeletes
 from kvorum.member.api.rpc.unary import one_request
 from kvorum.member.api.shares import Shares
 from kvorum.member.backend import CorruptRecord
@@ -115,6 +116,7 @@ class KVService:
         self._late_after = self._late.limit
         self.times = ReadTimes(server.telemetry.server)
         self.shares = Shares(server.loop)
+        self._large_deletes = LargeDeletes(self._store, self._proposer, server.loop)
         self._long_reads = server.state.long_reads
         self._auth = server.state.auth
         self._callers = server.users.callers
@@ -219,15 +221,35 @@ class KVService:
     def delete_range(self, call: Call, request: pb.DeleteRangeRequest, message: bytes) -> None:
         # The quota is not checked, because clients free space with deletes.
         check_delete(request)
-        if request.range_end:
-            self._check_effort(call, [(DELETE, request, 0)])
-        self._charge_reads(call, [(DELETE, request, 0)])
-        self._proposer.propose("delete_range", request, call)
+        steps: Steps = [(DELETE, request, 0)]
+        keys = self._check_effort(call, steps) if request.range_end else 1
+        self._charge_reads(call, steps)
+        if keys < MIN_KEYS:
+            self._proposer.propose("delete_range", request, call)
+        else:
+            self._propose_large("delete_range", request, call, steps)
 
-    def _check_effort(self, call: Call, steps: Steps) -> None:
+    def _propose_large(self, kind: str, request: object, call: Call, steps: Steps) -> None:
+        """Propose a write that visits many keys, after preparing the largest of its deletes."""
+        propose = partial(self._proposer.propose, kind, request, call)
+        ranges = [
+            (op.key, op.range_end) for step, op, _ in steps if step == DELETE and op.range_end
+        ]
+        try:
+            self._callers.check_read(kind, request, call)
+        except EtcdError:
+            ranges = []  # the log decides, but a stranger must not keep others from preparing
+        if ranges:
+            key, end = max(ranges, key=lambda bounds: self._store.index.width(*bounds))
+            self._large_deletes.prepare(call, key, end, propose)
+        else:
+            propose()
+
+    def _check_effort(self, call: Call, steps: Steps) -> int:
         # The index is replaced when a leader has sent its database.
         keys = check_effort(steps, self._store.index.width, self._store.size_of)
         call.charge(keys * KEY_COST)
+        return keys
 
     def _charge_reads(self, call: Call, steps: Steps) -> None:
         """Charge a write for the large values that it reads while all later entries wait."""
@@ -257,7 +279,7 @@ class KVService:
         if not (self._quota.ample or self._no_space.lets_in(call, txn_cost(steps))):
             return
         check_txn(steps, self._max_txn_ops)
-        self._check_effort(call, steps)
+        keys = self._check_effort(call, steps)
         for kind, step, _ in steps:
             if kind == PUT and step.lease:
                 self._check_lease(step)
@@ -267,7 +289,10 @@ class KVService:
             self._sampler.heavy(call, "/etcdserverpb.KV/Txn", _first_key(steps), len(message))
         if not is_read_only(steps):
             self._charge_reads(call, steps)
-            self._proposer.propose("txn", steps, call)
+            if keys < MIN_KEYS:
+                self._proposer.propose("txn", steps, call)
+            else:
+                self._propose_large("txn", steps, call, steps)
         elif is_serializable(steps):
             self._run_txn(steps, call)
         else:
@@ -280,9 +305,7 @@ class KVService:
         try:
             if self._auth.enabled:
                 self._callers.check_read("txn", steps, call)
-            body = execute_read_txn(self._store, steps)
-            if not _fits(call, len(body) if isinstance(body, bytes) else body.memory):
-                body = execute_read_txn(self._store, steps, at_once=0)
+            body = execute_read_txn(self._store, steps, call)
         except EtcdError as error:
             fail(call, error)
             ended(b"")

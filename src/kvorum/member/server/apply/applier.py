@@ -111,9 +111,13 @@ class Applier:
                 # If the client is connected to another member, this one can skip the reads of a
                 # transaction.
                 machine.answering = proposal.id != 0
+                machine.call = proposal.pinned
                 try:
                     if self.authorize is not None:
                         self.authorize(kind, proposal.request, proposal.caller.principal)
+                    if kind == "delete_range" and not machine.prepare(proposal.request, until):
+                        entry.local = proposal
+                        break
                     proposal.outcome = handlers[kind](proposal.request)
                 except EtcdError as error:
                     # A refusal is an outcome like any other: every member refuses the same entry
@@ -136,6 +140,15 @@ class Applier:
             is_fast = proposal is None or isinstance(proposal.request, PlainPut)
             if not is_fast and perf_counter() >= until:
                 break
+        self._end_batch(revision)
+        batch.seconds = perf_counter() - began
+        return batch
+
+    def _end_batch(self, revision: int) -> None:
+        """Complete the batch that began at ``revision``."""
+        store, batch = self._store, self._machine.batch
+        requests = batch.requests
+        self._machine.call = None
         # Each request creates at most one new revision. This is checked once for the whole batch,
         # because a check per put would reduce the throughput.
         assert 0 <= store.rev - revision <= len(requests), (revision, store.rev, len(requests))
@@ -143,8 +156,6 @@ class Applier:
         batch.end(self.index, self.term, store.rev)
         if store.changes:
             batch.changes = store.take_changes()
-        batch.seconds = perf_counter() - began
-        return batch
 
     def pass_over(self, entry: Entry, change_conf: Callable[[ConfChange], ConfState]) -> None:
         """Pass a membership change to Raft if its result came with the leader's database. For all

@@ -10,9 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from time import perf_counter
 from typing import Any, Final
 
 from kvorum.common import errors
+from kvorum.common.h2.server.call import Call
 from kvorum.common.log import get_logger
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb.wire import delimited, int64_field
@@ -76,6 +78,8 @@ class StateMachine:
         self.answering = True
         """Whether a client of this member is waiting for the response to the next request. If not,
         a transaction can skip its reads."""
+        self.call: Call | None = None
+        """That client's call, if it has a memory budget. It affects only the response."""
         self.load_alarms()
 
     def handlers(self) -> dict[str, EntryHandler]:
@@ -164,7 +168,7 @@ class StateMachine:
             check_put(self.store, request, self.lessor.has)
             before = self.store.rev
             write = self.store.write()
-            body = execute_put(write, request)
+            body = execute_put(write, request, self.call)
             after = write.end()
             assert after == before + 1, (before, after)
         else:
@@ -176,9 +180,18 @@ class StateMachine:
             raise errors.NoSpace
         return body
 
+    def prepare(self, request: pb.DeleteRangeRequest, until: float) -> bool:
+        """Prepare a delete, and return False if that is incomplete at ``until`` (perf_counter).
+        Between the calls, the member answers its peers, so that other members need not wait."""
+        if request.range_end and not self.corrupt:
+            while not self.store.index.prepare_delete(request.key, request.range_end):
+                if perf_counter() >= until:
+                    return False
+        return True
+
     def _delete_range(self, request: pb.DeleteRangeRequest) -> bytes | Unfinished:
         self._refuse_if_corrupt()
-        return execute_delete(self.store, request)
+        return execute_delete(self.store, request, self.call)
 
     def _txn(self, steps: Steps) -> bytes | Unfinished:
         self._refuse_if_corrupt()
@@ -189,7 +202,9 @@ class StateMachine:
             if cost and self.no_space:
                 raise errors.NoSpace
             fits = self.quota.allows(cost)
-        body = execute_write_txn(self.store, steps, self.lessor.has, answer=self.answering)
+        body = execute_write_txn(
+            self.store, steps, self.lessor.has, answer=self.answering, call=self.call
+        )
         if not fits:
             raise errors.NoSpace
         return body

@@ -282,7 +282,9 @@ class Proposer:
             return Proposal(0, kind, request, caller, data, 0.0)
         # The leader has encoded the entry differently, so its bytes did not match the proposal.
         self.forwarded.pop(waits.data, None)
-        return Proposal(request_id, kind, request, waits.caller, data, 0.0)
+        proposal = Proposal(request_id, kind, request, waits.caller, data, 0.0)
+        proposal.pinned = waits.pinned
+        return proposal
 
     def done(self, request_id: int) -> Proposal | None:
         """Return the proposal of a request that was applied, or None if no caller is waiting for

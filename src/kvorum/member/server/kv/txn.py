@@ -15,6 +15,8 @@ from contextlib import suppress
 from typing import Final, NamedTuple, cast
 
 from kvorum.common import errors
+from kvorum.common.h2.server.budget import SMALL
+from kvorum.common.h2.server.call import Call
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb.wire import delimited, delimited_head, int64_field
 from kvorum.common.types import LeaseID, Revision, RevKey
@@ -53,10 +55,13 @@ class Later(NamedTuple):
 
 class Room:
     """The amount of data that one request may still read without a pause. All its operations share
-    this limit, so neither their number nor the size of the keys and values matters."""
+    this limit, so neither their number nor the size of the keys and values matters. The
+    memory budget of ``call`` may limit it further."""
 
-    def __init__(self, size: int = LARGE) -> None:
-        self._left = size
+    def __init__(self, call: Call | None) -> None:
+        self._left = LARGE
+        self._kept = 0
+        self._call = call
 
     def has(self, keys: int) -> bool:
         """Whether this many keys may be read."""
@@ -65,6 +70,15 @@ class Room:
     def use(self, keys: int, size: int) -> None:
         """Record that this many keys were read, with this many bytes in total."""
         self._left -= keys * KEY_COST + size
+
+    def keep(self, keys: int, size: int) -> bool:
+        """Like `use`, for a part of the response. Return False if there is no memory for it, so
+        that it must be read again later."""
+        self._kept += size
+        call = self._call
+        fits = self._kept <= SMALL or call is None or call.account.has_spare_room(self._kept)
+        self.use(keys, size if fits else LARGE)
+        return fits
 
 
 class Unfinished(NamedTuple):
@@ -165,7 +179,12 @@ def check_put(store: Store, put: pb.PutRequest, has_lease: LeaseCheck) -> None:
 
 
 def execute_write_txn(
-    store: Store, steps: Steps, has_lease: LeaseCheck, *, answer: bool = True
+    store: Store,
+    steps: Steps,
+    has_lease: LeaseCheck,
+    *,
+    answer: bool = True,
+    call: Call | None = None,
 ) -> bytes | Unfinished:
     """Execute a transaction that may write. Return the body of the TxnResponse, without the header,
     which needs the revision after the transaction. With ``answer=False``, no client is waiting for
@@ -180,15 +199,14 @@ def execute_write_txn(
     check_chosen(store, chosen, has_lease)
     before = store.rev
     write = store.write()
-    answers = _execute(write, chosen, answer)
+    answers = _execute(write, chosen, Room(call) if answer else None)
     after = write.end()
     assert before <= after <= before + 1, (before, after)  # a transaction has one revision
     return _response(store, chosen, answers) if answer else b""
 
 
-def execute_read_txn(store: Store, steps: Steps, *, at_once: int = LARGE) -> bytes | Unfinished:
-    """Execute a transaction that only reads. It needs no log entry. About ``at_once`` bytes are
-    read immediately, and the rest is left for later.
+def execute_read_txn(store: Store, steps: Steps, call: Call | None = None) -> bytes | Unfinished:
+    """Execute a transaction that only reads. It needs no log entry.
 
     Raises:
         errors.FutureRev, errors.Compacted: a range requests a revision that does not exist.
@@ -198,7 +216,7 @@ def execute_read_txn(store: Store, steps: Steps, *, at_once: int = LARGE) -> byt
     store.operations.count_reads(compared + len(reads))
     for request in reads:
         _check_revision(store, request.revision)
-    room = Room(at_once)
+    room = Room(call)
     answers = [_answer_range(store, store.moment, request, room) for request in reads]
     return _response(store, chosen, answers)
 
@@ -256,16 +274,17 @@ def _put_together(chosen: Steps, answers: list[Parts]) -> Parts:
     return parts
 
 
-def execute_put(write: WriteTxn, put: pb.PutRequest) -> bytes | Unfinished:
+def execute_put(write: WriteTxn, put: pb.PutRequest, call: Call | None) -> bytes | Unfinished:
     """Execute a put. Return the body of the PutResponse, which contains the previous key-value pair
     if it was requested."""
     store, previous = write.store, _put(write, put)
     if previous is None:
         return b""
-    try:
-        return delimited(2, store.record(previous))
-    except CorruptRecord:
-        return Unfinished(_pair_at(store, previous), store.moment())
+    with suppress(CorruptRecord):
+        record = store.record(previous)
+        if Room(call).keep(1, len(record)):
+            return delimited(2, record)
+    return Unfinished(_pair_at(store, previous), store.moment())
 
 
 def _put(write: WriteTxn, put: pb.PutRequest) -> RevKey | None:
@@ -284,11 +303,13 @@ def _put(write: WriteTxn, put: pb.PutRequest) -> RevKey | None:
     return previous if put.prev_kv else None
 
 
-def execute_delete(store: Store, delete: pb.DeleteRangeRequest) -> bytes | Unfinished:
+def execute_delete(
+    store: Store, delete: pb.DeleteRangeRequest, call: Call | None
+) -> bytes | Unfinished:
     """Delete a range in a separate transaction. Return the body of the DeleteRangeResponse."""
     before = store.rev
     write = store.write()
-    answer = _delete(write, delete, Room())
+    answer = _delete(write, delete, Room(call))
     after = write.end()
     assert before <= after <= before + 1, (before, after)
     if isinstance(answer, bytes):
@@ -313,10 +334,10 @@ def _delete(write: WriteTxn, delete: pb.DeleteRangeRequest, room: Room | None) -
     if room.has(_width(store, delete.key, delete.range_end)):
         # Even a few keys may have large values, which is noticed while reading them.
         with suppress(LargeRead, CorruptRecord):
-            before = encode_kvs(store.range_kvs(delete.key, delete.range_end).kvs, _PREV_KVS)
-            deleted = write.delete_range(delete.key, delete.range_end)
-            room.use(deleted, len(before))
-            return int64_field(2, deleted) + before
+            kvs = store.range_kvs(delete.key, delete.range_end).kvs
+            before = encode_kvs(kvs, _PREV_KVS)
+            if room.keep(len(kvs), len(before)):
+                return int64_field(2, write.delete_range(delete.key, delete.range_end)) + before
         room.use(0, LARGE)  # it has read this much in vain
     # The moment before the deletion, when the pairs still exist.
     moment = write.moment()
@@ -343,12 +364,11 @@ def _check_revision(store: Store, revision: int) -> None:
         raise errors.Compacted
 
 
-def _execute(write: WriteTxn, chosen: Steps, answer: bool) -> list[OpReply]:
-    """Execute the chosen operations, and return their responses. Without ``answer``, nothing is
+def _execute(write: WriteTxn, chosen: Steps, room: Room | None) -> list[OpReply]:
+    """Execute the chosen operations, and return their responses. Without ``room``, nothing is
     read that only the responses would need."""
     store = write.store
     answers: list[OpReply] = []
-    room = Room() if answer else None
     # All puts in a transaction have the same revision, so their responses are equal, and encoded
     # only once.
     plain_put = b""
@@ -378,8 +398,8 @@ def _answer_put(store: Store, previous: RevKey, room: Room) -> OpReply:
     if room.has(1):
         with suppress(CorruptRecord):
             pair = delimited(2, store.record(previous))
-            room.use(1, len(pair))
-            return _response_op(_PUT, pair, store.rev)
+            if room.keep(1, len(pair)):
+                return _response_op(_PUT, pair, store.rev)
     return Later(_PUT, b"", _pair_at(store, previous), store.rev)
 
 
@@ -408,8 +428,8 @@ def _answer_range(
         if room.has(width) and not may_be_large:
             with suppress(LargeRead, CorruptRecord):
                 body, revision = execute_range(store, request)
-                room.use(width, len(body))
-                return _response_op(_RANGE, body, revision)
+                if room.keep(width, len(body)):
+                    return _response_op(_RANGE, body, revision)
             room.use(0, LARGE)  # it has read this much in vain
     # Within a write, this includes the operations before the range, and none after it.
     moment = at(request.revision)
