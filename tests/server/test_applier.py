@@ -144,6 +144,15 @@ def test_a_large_delete_is_prepared_in_steps_and_applied_at_once(bench: Bench) -
     assert [entries[0].index - batch.index for batch in batches] == [1, 1, 0]
 
 
+def test_a_compaction_is_not_in_the_batch_of_an_unfinished_response(bench: Bench) -> None:
+    for number in range(1100):
+        bench.propose(pb.PutRequest(key=b"k%d" % number))
+    revision = bench.apply(bench.entries()).revision
+    bench.propose(pb.DeleteRangeRequest(key=b"k", range_end=b"l", prev_kv=True))
+    bench.propose(pb.CompactionRequest(revision=revision + 1))
+    assert bench.applier.apply(bench.entries(), change_conf).counts == {"delete_range": 1}
+
+
 def test_refused_requests_are_counted_apart(bench: Bench) -> None:
     requests = (
         pb.PutRequest(key=b"a", lease=5),

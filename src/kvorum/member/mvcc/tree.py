@@ -40,7 +40,8 @@ def united(members: TreeSet, keys: Sequence[bytes]) -> TreeSet:
 
     The result can be the same object, modified, or a new one.
     """
-    if len(keys) * _FEW < len(members):
+    # The first condition is for speed, because ``len`` visits every leaf.
+    if len(keys) == 1 or len(keys) * _FEW < len(members):
         members.update(keys)
         return members
     # Python sorts two ascending runs in linear time.

@@ -27,6 +27,7 @@ from kvorum.member.server.apply.v2request import apply_v2_request
 from kvorum.member.server.consensus.applied import REFUSED, Applied
 from kvorum.member.server.consensus.proposer import OVER_QUOTA, Proposal, Proposer
 from kvorum.member.server.kv.puts import PlainPut
+from kvorum.member.server.kv.txn import Unfinished
 
 Authorize = Callable[[str, Any, Principal], None]
 """Called with a request's kind, the request, and the principal who made it. Raises an `EtcdError`
@@ -83,7 +84,8 @@ class Applier:
     ) -> Applied:
         """Apply a batch of entries, and return their effects. ``change_conf`` applies a membership
         change to Raft. After ``until`` (perf_counter), the remaining entries are left out. So is
-        an entry that needs a damaged record, with all after it (`Applied.blocked_by`).
+        an entry that needs a damaged record, with all after it (`Applied.blocked_by`). A request
+        with an `Unfinished` response also ends the batch.
 
         If this raises an exception, the state may be half changed, and the member must stop.
         """
@@ -137,8 +139,10 @@ class Applier:
             self.index = entry.index
             self.term = entry.term
             # A plain put is always fast. Others may copy megabytes, or scan all keys.
-            is_fast = proposal is None or isinstance(proposal.request, PlainPut)
-            if not is_fast and perf_counter() >= until:
+            if proposal is None or isinstance(proposal.request, PlainPut):
+                continue
+            # Compactions wait for an unfinished response only once its batch has been published.
+            if isinstance(proposal.outcome, Unfinished) or perf_counter() >= until:
                 break
         self._end_batch(revision)
         batch.seconds = perf_counter() - began
