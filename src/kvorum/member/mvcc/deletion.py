@@ -28,6 +28,7 @@ class DeleteBatch:
         heads = {size: tombstone_head(size) for size in {len(key) for key in keys}}
         self.keys = keys
         self.entries = entries
+        self.newest = max(entries) if entries else b""
         self.records = [heads[len(key)] + key for key in keys]
         self.revisions = [revision(entry) for entry in entries]
         self.suffixes = [deleted_suffix(entry) for entry in entries]

@@ -283,6 +283,7 @@ class LayeredIndex:
         layer, keys, suffixes = self._new, batch.keys, batch.suffixes
         # Sub revisions number the changes of a transaction, so the events are in key order.
         tombstones = tombstones_from(main, sub, len(keys))
+        assert not keys or batch.newest < tombstones[0], (batch.newest.hex(), main, sub)
         _update(layer.newest, keys, [tombstones[at] + suffixes[at] for at in range(len(keys))])
         _update(layer.older, tombstones, batch.entries)
         for key in batch.leased:
