@@ -15,7 +15,7 @@ from support.loops import story, until
 
 from kvorum.common.errors import MemoryBudgetExhausted
 from kvorum.common.h2.core import frames
-from kvorum.common.h2.server import canceled
+from kvorum.common.h2.server import canceled, trimmer
 from kvorum.common.h2.server.budget import (
     MAX_CHARGED,
     PAUSE_SECONDS,
@@ -59,6 +59,31 @@ def test_the_connection_that_has_held_the_most_for_the_longest_time_is_closed() 
     server.open("new", 23 * MIB)
     assert server.closed == ["stalled"]
     assert (server.budget.used, server.budget.evicted) == (55 * MIB, 1)
+
+
+@story
+async def test_buffers_leave_room_for_memory_that_was_not_returned(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    server, process_size = Connections(), Mock(return_value=0)
+    monkeypatch.setattr(trimmer, "anonymous_bytes", process_size)
+    sweep = trimmer.Trimmer(server.budget).sweep
+    streams = server.open("streams")
+    streams.report(0, 40 * MIB)
+    streams.close()
+    process_size.return_value = 24 * MIB
+    sweep()
+    server.open("one large response", 48 * MIB).close()
+    assert server.closed == []
+    for _ in range(40):
+        server.open("incomplete request", MIB)
+    assert (server.closed, server.open("reader").has_room(MIB)) == ([], False)
+    server.open("incomplete request", MIB)
+    assert server.budget.buffered == 32 * MIB
+    process_size.return_value = 0
+    sweep()
+    server.open("incomplete request", 32 * MIB)
+    assert server.budget.buffered == 64 * MIB
 
 
 def test_peers_are_not_spared_if_they_use_too_much() -> None:

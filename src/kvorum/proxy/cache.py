@@ -18,7 +18,7 @@ LIFETIME: Final = 1.0
 """Seconds until an entry expires. The proxy does not see writes that take another way, expired
 leases or revoked permissions, so they take this long to show."""
 MAX_ENTRIES: Final = 2048
-MAX_BYTES: Final = 64 << 20
+MAX_BYTES: Final = 16 << 20
 """The maximum size of all requests and responses in the cache."""
 _BEYOND: Final = b"\xff" * 4096
 """The end of a range that has none."""

@@ -12,6 +12,10 @@ Each connection has an `Account`. Memory is of three kinds, which differ in who 
 Every connection may always use `SMALL` bytes, so small requests are served whatever others do. If
 the total still exceeds the limit, connections are closed at once, as with Redis's
 ``maxmemory-clients``.
+
+The first two kinds are mostly small objects. Python cannot return a megabyte in which one of them
+has survived, nor use it for a large buffer. So buffers get less until the process has shrunk again
+(`MemoryBudget.unreturned`).
 """
 
 from __future__ import annotations
@@ -66,6 +70,9 @@ class MemoryBudget:
         self.retained = 0
         self.buffered = 0
         self.peak = 0
+        self.object_heap = 0
+        """The highest sum of ``requests`` and ``retained`` that the process may not have returned
+        to the system yet. The owner lowers it."""
         self.refused = 0
         self.evicted = 0
         self.logged_evictions = 0
@@ -87,6 +94,13 @@ class MemoryBudget:
     @property
     def used(self) -> int:
         return self.requests + self.retained + self.buffered
+
+    def unreturned(self, own: int) -> int:
+        """Return the freed bytes that are not available to a connection that has buffered ``own``.
+        If others have buffered little, that is 0, so that the largest response always fits."""
+        if self.buffered - own <= self.limit // 8:
+            return 0
+        return max(0, min(self.object_heap, self.limit // 2) - self.requests - self.retained)
 
     # Requests
 
@@ -138,12 +152,20 @@ class MemoryBudget:
             self.requests -= self._canceled.collect()
         used = self.used
         self.peak = max(self.peak, used)
+        self.object_heap = max(self.object_heap, used - self.buffered)
         if used > self.limit:
             self._evict(list(self.accounts), self.soft_limit)
         elif self.waiting or self._paused:
             if used < self._peak_since_wake - _WAKE_BYTES:
                 self._wake_soon()
             self._peak_since_wake = max(self._peak_since_wake, used)
+
+    def limit_buffers(self) -> None:
+        """Close connections if their buffers do not fit beside the `unreturned` memory."""
+        if self.used + self.unreturned(0) > self.limit:
+            large = [one for one in self.accounts if one.buffered > SMALL]
+            if large and (unreturned := self.unreturned(max(one.buffered for one in large))):
+                self._evict(large, self.soft_limit - unreturned)
 
     def sweep(self) -> None:
         """Close stalled connections if others are waiting for their memory."""
@@ -154,7 +176,7 @@ class MemoryBudget:
         self._is_stuck = now - self._uncongested_at >= PAUSE_SECONDS
         if self.waiting:
             stalled = [one for one in self.accounts if one.stalled_for(now) >= STALL_SECONDS]
-            self._evict(stalled, self.limit // 2)
+            self._evict(stalled, (self.limit - self.unreturned(0)) // 2)
         self.update()
         if self.waiting or self._paused:
             self._wake_soon()
@@ -310,6 +332,8 @@ class Account:
             self.buffered += size
             self.budget.buffered += size
             self.budget.update()
+            if size > 0 and self.buffered > SMALL:
+                self.budget.limit_buffers()
 
     def has_room(self, size: int, promised: int = 0) -> bool:
         """Whether a response of this size may be buffered now. A connection may buffer as much as
@@ -319,13 +343,13 @@ class Account:
             return not self._is_closed
         # Without this, a response could wait forever for memory that clients retain.
         is_next = own <= budget.limit // 64 and budget.buffered + promised <= budget.limit // 16
-        fits = own + size <= budget.soft_limit - budget.used - promised
+        fits = own + size <= budget.soft_limit - budget.used - budget.unreturned(own) - promised
         return (fits or is_next) and not self._is_closed
 
     def has_spare_room(self, size: int) -> bool:
         """Whether bytes may be buffered that could also be read again when they are needed."""
-        own = self.buffered + size
-        return own <= SMALL or own <= self.budget.limit // 2 - self.budget.used
+        own, budget = self.buffered + size, self.budget
+        return own <= SMALL or own <= (budget.limit - budget.unreturned(0)) // 2 - budget.used
 
     def wait(self, size: int, callback: Callback) -> None:
         """Call ``callback`` once, in a later turn, when there is probably room for ``size``."""

@@ -24,19 +24,20 @@ class Trimmer:
     def __init__(self, budget: MemoryBudget) -> None:
         self._budget = budget
         self._sweeps_left = 0
-        self._quiet_bytes = anonymous_bytes()
+        self._initial_bytes = self._quiet_bytes = anonymous_bytes()
 
     def sweep(self) -> None:
-        budget = self._budget
+        budget, size = self._budget, anonymous_bytes()
+        budget.object_heap = min(budget.object_heap, max(0, size - self._initial_bytes))
         if budget.used < min(budget.peak // 2, budget.peak - BURST_BYTES):
             budget.peak = budget.used
             self._sweeps_left = SWEEPS
         if not self._sweeps_left:
             if budget.peak < BURST_BYTES:
-                self._quiet_bytes = anonymous_bytes()
+                self._quiet_bytes = size
             return
         self._sweeps_left -= 1
         is_due = self._sweeps_left in COLLECT_AT and budget.used < BURST_BYTES
-        if is_due and anonymous_bytes() > self._quiet_bytes + KEPT_BYTES:
+        if is_due and size > self._quiet_bytes + KEPT_BYTES:
             collect_garbage()
         asyncio.get_running_loop().run_in_executor(None, return_freed_memory)
