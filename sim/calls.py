@@ -40,6 +40,7 @@ class SimCall:
 
     principal = ANONYMOUS
     token = None
+    timeout = None
 
     def __init__(self, client: ClientCall, process: Process, method: Method) -> None:
         self.process = process

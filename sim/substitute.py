@@ -24,8 +24,9 @@ from typing import Any, Final
 import lmdb
 
 from kvorum.common import threads
+from kvorum.member.api.rpc import kv, large_deletes
 from kvorum.member.backend import check, image, pages, worker
-from kvorum.member.mvcc import indexer, stored
+from kvorum.member.mvcc import index, indexer, stored
 from kvorum.member.server import reactions
 from kvorum.member.server.consensus import raftnode
 from kvorum.member.server.disk import diskthread, kernelsync
@@ -47,7 +48,7 @@ SEGMENT_SIZE: Final = 16 * 1024
 MAX_UNCOMMITTED: Final = 30_000
 """Uncommitted bytes from which on nothing is applied: so that slow databases are met."""
 MANY: Final = 2
-"""Keys that are read in one go: so that long answers are met."""
+"""Keys per step, so that runs include long reads and prepared deletes."""
 WRITE_AT: Final = 40
 """Changes with which the index is written: so that members start with one that lags."""
 _REAL: Final = (
@@ -83,6 +84,11 @@ def simulated(world: World, *, checks_index: bool = False) -> Iterator[System]:
             (raftnode, "MAX_UNAPPLIED", MAX_UNCOMMITTED),
             (ranges, "MANY", MANY),
             (txn, "MANY", MANY),
+            (index, "PAGE", MANY),
+            (kv, "MIN_KEYS", MANY),
+            (large_deletes, "MIN_KEYS", MANY),
+            (large_deletes, "PACED_KEYS", MANY),
+            (large_deletes, "KEYS_PER_SECOND", 10 * MANY),
             (indexing, "WRITE_AT", WRITE_AT),
             (indexing, "has_interpreter", lambda: False),
             (scrubber, "has_interpreter", lambda: False),

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
-from support.embedded import op, serving, story
+from support.embedded import Refused, op, serving, story
 from support.loops import until
 from support.rpc import DELETE_RANGE, RANGE, TXN
 
 from kvorum.member.api.rpc import kv, large_deletes
 from kvorum.member.mvcc import index
+from kvorum.member.server.kv import validate
 
 pytestmark = pytest.mark.plain
 PUTS = [op("put", key=b"k%03d" % number) for number in range(100)]
@@ -20,20 +24,25 @@ PUTS = [op("put", key=b"k%03d" % number) for number in range(100)]
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kv, "MIN_KEYS", 50)
+    monkeypatch.setattr(large_deletes, "MIN_KEYS", 50)
+    monkeypatch.setattr(large_deletes, "PACED_KEYS", 50)
     monkeypatch.setattr(index, "PAGE", 10)
     monkeypatch.setattr(large_deletes, "PREPARE_SECONDS", 60.0)
 
 
+@contextmanager
+def never_prepared(keys: index.LayeredIndex) -> Iterator[None]:
+    prepare = keys.prepare_delete
+    with patch.object(keys, "prepare_delete", lambda *bounds: prepare(*bounds) and False):
+        yield
+
+
 @story
-async def test_a_put_overtakes_the_delete_and_is_deleted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    prepare = index.LayeredIndex.prepare_delete
+async def test_a_put_overtakes_the_delete_and_is_deleted(tmp_path: Path) -> None:
     async with serving(tmp_path) as (member, client):
         await client.call(TXN, success=PUTS)
         keys = member.server.state.store.index
-        with monkeypatch.context() as patch:
-            patch.setattr(keys, "prepare_delete", lambda *bounds: prepare(keys, *bounds) and False)
+        with never_prepared(keys):
             delete = asyncio.ensure_future(client.call(DELETE_RANGE, key=b"k", range_end=b"l"))
             await until(lambda: any(not plan.unread for plan in keys._plans.values()))
             revision = await client.put(b"k050a")
@@ -44,12 +53,52 @@ async def test_a_put_overtakes_the_delete_and_is_deleted(
 
 
 @story
-async def test_the_preparation_of_a_branch_that_is_not_taken_is_freed(
+async def test_a_delete_whose_range_outgrows_the_limit_is_refused_and_freed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(large_deletes, "KEEP_SECONDS", 0.01)
+    monkeypatch.setattr(validate, "MAX_DELETED", 100)
     async with serving(tmp_path) as (member, client):
         await client.call(TXN, success=PUTS)
-        await client.call(TXN, failure=[op("delete_range", key=b"k", range_end=b"l")])
-        await until(lambda: not member.server.state.store.index._plans)
-        assert (await client.call(RANGE, key=b"k", range_end=b"l")).count == 100
+        keys = member.server.state.store.index
+        with never_prepared(keys):
+            delete = asyncio.ensure_future(client.call(DELETE_RANGE, key=b"k", range_end=b"l"))
+            await until(lambda: bool(keys._plans))
+            await client.put(b"k050a")
+        with pytest.raises(Refused, match="delete"):
+            await delete
+        await until(lambda: not keys._plans)
+        assert (await client.call(RANGE, key=b"k", range_end=b"l")).count == 101
+
+
+@story
+async def test_a_branch_that_is_not_taken_is_not_prepared(tmp_path: Path) -> None:
+    async with serving(tmp_path) as (member, client):
+        await client.call(TXN, success=PUTS)
+        with patch.object(member.server.state.store.index, "prepare_delete") as prepare:
+            await client.call(TXN, failure=[op("delete_range", key=b"k", range_end=b"l")])
+        prepare.assert_not_called()
+
+
+@story
+async def test_repeated_deletes_wait_only_while_others_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(large_deletes, "KEYS_PER_SECOND", 0.001)
+    monkeypatch.setattr(large_deletes, "MAX_DELAY", 3600.0)
+    now = asyncio.get_running_loop().time
+    async with serving(tmp_path) as (member, client):
+        for _ in range(2):
+            await client.call(TXN, success=PUTS)
+            alone = client.call(DELETE_RANGE, key=b"k", range_end=b"l", timeout=3600)
+            await asyncio.wait_for(alone, 60)
+        await client.call(TXN, success=PUTS)
+        keys, started = member.server.state.store.index, now()
+        with never_prepared(keys):
+            delete = asyncio.ensure_future(
+                client.call(DELETE_RANGE, key=b"k", range_end=b"l", timeout=6)
+            )
+            await until(lambda: bool(keys._plans))
+            await client.put(b"other")
+        assert (await delete).deleted == 100
+        assert now() - started > 2.9  # half of its timeout

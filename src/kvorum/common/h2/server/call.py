@@ -159,6 +159,11 @@ class Call(Stream):
         return self._head.metadata
 
     @property
+    def timeout(self) -> float | None:
+        """The seconds that the client has allowed for the whole call, or None without a limit."""
+        return self._head.timeout
+
+    @property
     def done(self) -> bool:
         """Whether the call has ended: completed, failed or cancelled."""
         return self._done

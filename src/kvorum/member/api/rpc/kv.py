@@ -222,34 +222,35 @@ class KVService:
         # The quota is not checked, because clients free space with deletes.
         check_delete(request)
         steps: Steps = [(DELETE, request, 0)]
-        keys = self._check_effort(call, steps) if request.range_end else 1
+        keys = self._check_effort(steps) if request.range_end else 0
         self._charge_reads(call, steps)
         if keys < MIN_KEYS:
-            self._proposer.propose("delete_range", request, call)
+            self._propose("delete_range", request, call, keys)
         else:
             self._propose_large("delete_range", request, call, steps)
 
+    def _propose(self, kind: str, request: object, call: Call, keys: int) -> None:
+        """Propose a write that visits this many keys."""
+        call.charge(keys * KEY_COST)
+        self._proposer.propose(kind, request, call)
+
     def _propose_large(self, kind: str, request: object, call: Call, steps: Steps) -> None:
-        """Propose a write that visits many keys, after preparing the largest of its deletes."""
-        propose = partial(self._proposer.propose, kind, request, call)
-        ranges = [
-            (op.key, op.range_end) for step, op, _ in steps if step == DELETE and op.range_end
-        ]
+        """Like `_propose`, after preparing the largest delete."""
+
+        def propose() -> None:
+            # The ranges may have grown meanwhile.
+            self._propose(kind, request, call, self._check_effort(steps))
+
         try:
             self._callers.check_read(kind, request, call)
         except EtcdError:
-            ranges = []  # the log decides, but a stranger must not keep others from preparing
-        if ranges:
-            key, end = max(ranges, key=lambda bounds: self._store.index.width(*bounds))
-            self._large_deletes.prepare(call, key, end, propose)
+            propose()  # the log decides, but a stranger must not keep others from preparing
         else:
-            propose()
+            self._large_deletes.submit(call, steps, propose)
 
-    def _check_effort(self, call: Call, steps: Steps) -> int:
+    def _check_effort(self, steps: Steps) -> int:
         # The index is replaced when a leader has sent its database.
-        keys = check_effort(steps, self._store.index.width, self._store.size_of)
-        call.charge(keys * KEY_COST)
-        return keys
+        return check_effort(steps, self._store.index.width, self._store.size_of)
 
     def _charge_reads(self, call: Call, steps: Steps) -> None:
         """Charge a write for the large values that it reads while all later entries wait."""
@@ -279,7 +280,7 @@ class KVService:
         if not (self._quota.ample or self._no_space.lets_in(call, txn_cost(steps))):
             return
         check_txn(steps, self._max_txn_ops)
-        keys = self._check_effort(call, steps)
+        keys = self._check_effort(steps)
         for kind, step, _ in steps:
             if kind == PUT and step.lease:
                 self._check_lease(step)
@@ -290,10 +291,12 @@ class KVService:
         if not is_read_only(steps):
             self._charge_reads(call, steps)
             if keys < MIN_KEYS:
-                self._proposer.propose("txn", steps, call)
+                self._propose("txn", steps, call, keys)
             else:
                 self._propose_large("txn", steps, call, steps)
-        elif is_serializable(steps):
+            return
+        call.charge(keys * KEY_COST)
+        if is_serializable(steps):
             self._run_txn(steps, call)
         else:
             self._reads.read(self._run_txn, steps, call)

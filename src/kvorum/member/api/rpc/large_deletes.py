@@ -1,18 +1,30 @@
-"""Prepares large deletes before they are proposed, while other writes can still overtake them."""
+"""Paces and prepares large deletes before they are proposed, while other writes can still overtake
+them."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from math import inf
 from typing import Final
 
+from kvorum.common.errors import EtcdError
 from kvorum.common.failures import log_failure
 from kvorum.common.h2.server import Call
+from kvorum.member.backend import CorruptRecord
 from kvorum.member.mvcc.store import Store
-from kvorum.member.server.consensus.proposer import Proposer, break_off
+from kvorum.member.server.consensus.proposer import Proposer, break_off, fail
+from kvorum.member.server.kv.operations import DELETE, Steps
+from kvorum.member.server.kv.txn import choose_branches
 
 MIN_KEYS: Final = 5000
 """Deleting fewer keys takes less than 20 ms even without preparation."""
+PACED_KEYS: Final = 15_000
+"""Even a prepared delete of this many keys blocks all other requests for almost 50 ms."""
+KEYS_PER_SECOND: Final = 16_000
+"""At this rate, such deletes block the member for about 4% of the time."""
+MAX_DELAY: Final = 3.0
+"""Seconds for which a delete waits at most. It never waits for more than half of its timeout."""
 PREPARE_SECONDS: Final = 1.0
 """After this long, a delete is proposed anyway. Others may keep writing to its range."""
 KEEP_SECONDS: Final = 2.0
@@ -20,38 +32,71 @@ KEEP_SECONDS: Final = 2.0
 
 
 class LargeDeletes:
-    """Prepares one delete at a time, which bounds the memory. See `mvcc.deletion`."""
+    """Holds one delete at a time, which bounds the memory. See `mvcc.deletion`."""
 
     def __init__(self, store: Store, proposer: Proposer, loop: asyncio.AbstractEventLoop) -> None:
         self._store = store
         self._proposer = proposer
         self._loop = loop
         self._range = (b"", b"")
-        self._is_preparing = False
+        self._is_busy = False
+        self._next_due = -inf
         self._timer: asyncio.TimerHandle | None = None
 
-    def prepare(self, call: Call, key: bytes, end: bytes, propose: Callable[[], None]) -> None:
-        """Prepare to delete a range, and then call ``propose``, unless the call was canceled. If
-        another delete is being prepared, call it at once."""
-        if self._is_preparing:
+    def submit(self, call: Call, steps: Steps, propose: Callable[[], None]) -> None:
+        """Prepare the largest delete of a write, and then call ``propose``, unless the call was
+        canceled. Call it at once if there is little to delete, or another delete is being held."""
+        keys, key, end = (0, b"", b"") if self._is_busy else self._largest_delete(steps)
+        if keys < MIN_KEYS:
             propose()
             return
         self._discard()
-        self._range, self._is_preparing = (key, end), True
-        self._loop.call_soon(self._step, call, propose, self._loop.time() + PREPARE_SECONDS)
+        self._range, self._is_busy = (key, end), True
+        self._loop.call_soon(self._step, call, self._prepare(call, keys, propose))
 
-    def _step(self, call: Call, propose: Callable[[], None], deadline: float) -> None:
-        # After the proposer, the store is closed, too.
-        gives_up = call.done or self._proposer.closed is not None or self._loop.time() >= deadline
+    def _largest_delete(self, steps: Steps) -> tuple[int, bytes, bytes]:
+        """Return the number of keys and the range, if the write were applied now."""
+        if not any(kind == DELETE and op.range_end for kind, op, _ in steps):
+            return 0, b"", b""
         try:
-            if not (gives_up or self._store.index.prepare_delete(*self._range)):
-                self._loop.call_soon(self._step, call, propose, deadline)
+            chosen, _ = choose_branches(self._store, steps)
+        except CorruptRecord:
+            chosen = []  # the applier waits for the repair
+        count = self._store.index.count
+        ranges = [(op.key, op.range_end) for kind, op, _ in chosen if kind == DELETE]
+        return max(((count(key, end), key, end) for key, end in ranges), default=(0, b"", b""))
+
+    def _prepare(self, call: Call, keys: int, propose: Callable[[], None]) -> Iterator[float]:
+        """Yield the seconds to wait between the steps."""
+        now, revision = self._loop.time, self._store.rev
+        due = min(self._next_due, now() + (call.timeout or inf) / 2)
+        yield from self._read_keys()
+        if keys >= PACED_KEYS:
+            # If nobody has written meanwhile, a delay is unlikely to help anybody.
+            if self._store.rev != revision and now() < due:
+                yield due - now()
+                yield from self._read_keys()
+            self._next_due = now() + min(MAX_DELAY, keys / KEYS_PER_SECOND)
+        propose()
+
+    def _read_keys(self) -> Iterator[float]:
+        deadline = self._loop.time() + PREPARE_SECONDS
+        while self._loop.time() < deadline and not self._store.index.prepare_delete(*self._range):
+            yield 0
+
+    def _step(self, call: Call, steps: Iterator[float]) -> None:
+        try:
+            # After the proposer, the store is closed, too.
+            if self._proposer.closed is not None:
+                fail(call, self._proposer.closed)
+            elif not call.done and (delay := next(steps, None)) is not None:
+                self._loop.call_later(delay, self._step, call, steps)
                 return
-            if not call.done:
-                propose()
+        except EtcdError as error:
+            fail(call, error)
         except Exception as error:
             break_off(call, "a large delete", error, log_failure)
-        self._is_preparing = False
+        self._is_busy = False
         self._timer = self._loop.call_later(KEEP_SECONDS, self._discard)
 
     def _discard(self) -> None:
