@@ -137,13 +137,16 @@ async def test_each_client_leaves_a_share_for_the_next(
 
 
 @story
-async def test_large_reads_wait_for_memory(members: MemberFactory) -> None:
+@pytest.mark.parametrize("is_cached", [False, True])
+async def test_large_reads_wait_for_memory(members: MemberFactory, is_cached: bool) -> None:
     member = single(members)
     proxy = proxy_for(members, [member], "--namespace=a/")
     async with Caller(proxy) as caller:
         for number in range(60):
             await caller("Put", key=b"%02d" % number, value=bytes(1_000_000))
-        reads = [caller("Range", key=b"0", range_end=b"1") for _ in range(20)]
+        reads = [
+            caller("Range", key=b"0", range_end=b"1", serializable=is_cached) for _ in range(30)
+        ]
         for response in await asyncio.gather(*reads):
             assert [kv.key for kv in response.kvs] == [b"%02d" % number for number in range(10)]
         with pytest.raises(RpcError, match=errors.ResponseExceedsBudget.message):

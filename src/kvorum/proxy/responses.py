@@ -44,6 +44,15 @@ class ResponseMemory:
         else:
             self.set(size)
 
+    def share(self, response: bytes) -> None:
+        """Count a response that was received for another call. Raises RpcError, for `fetch`."""
+        size = len(response) * self._copies
+        if size > max(self._size, _UNCOUNTED):
+            if not self._call.account.has_room(size - self._size):
+                self._wanted = size
+                raise RpcError(Code.RESOURCE_EXHAUSTED, _NO_ROOM)
+            self.set(size)
+
     def set(self, size: int) -> None:
         """Count ``size`` bytes from now on."""
         change, self._size = size - self._size, size

@@ -38,7 +38,7 @@ from kvorum.proxy.messages import FEW_PARTS, MAX_REQUEST_PARTS, Rewriter, parts
 from kvorum.proxy.resolver import Resolver
 from kvorum.proxy.responses import ResponseMemory
 from kvorum.proxy.shared_calls import SharedCalls
-from kvorum.proxy.upstream import NEEDS_LEADER, OnData, Upstream
+from kvorum.proxy.upstream import NEEDS_LEADER, Upstream
 from kvorum.proxy.watches import WatchCall, Watches
 
 RENEWAL_PAUSE: Final = 0.25
@@ -145,7 +145,7 @@ class Proxy:
                     response = await self.upstream.ask(rpc.path, message, metadata)
             elif rpc.kind is MethodKind.UNARY:
                 await self._add_prefix(rpc, request, client)
-                ask = partial(self._ask, rpc, request, metadata, client, on_data=memory.received)
+                ask = partial(self._ask, rpc, request, metadata, client, memory=memory)
                 response = await memory.fetch(ask)
             else:
                 await self._forward_stream(rpc, call, request, metadata, memory=memory)
@@ -174,12 +174,19 @@ class Proxy:
         """Return the response to a unary request, which may be changed, as a client would get it.
         Raises RpcError, errors.TooManyOps."""
         await self._add_prefix(METHODS[path], request, None)
-        return await self._ask(METHODS[path], request, metadata, None, on_data=None)
+        return await self._ask(METHODS[path], request, metadata, None, memory=None)
 
     async def _ask(
-        self, rpc: Rpc, request: Any, metadata: Metadata, client: object, *, on_data: OnData | None
+        self,
+        rpc: Rpc,
+        request: Any,
+        metadata: Metadata,
+        client: object,
+        *,
+        memory: ResponseMemory | None,
     ) -> bytes:
         path, least = rpc.path, self._revision
+        on_data = memory.received if memory else None
         in_order = self._options.experimental_serializable_ordering and ".KV/" in path
         if in_order and path == TXN.path:
             await self._rewriter.rewrite(parts(request, MAX_REQUEST_PARTS), _linearize, client)
@@ -194,6 +201,8 @@ class Proxy:
                 self.cache.invalidate(request)
             elif rpc.name not in _CHANGE_NO_KEYS:
                 self.cache.clear()
+        if is_cached and memory:
+            memory.share(raw)
         if in_order:
             if is_cached and _revision(raw) < least:
                 request.serializable = False
