@@ -71,7 +71,7 @@ async def test_buffers_leave_room_for_memory_that_was_not_returned(
     streams = server.open("streams")
     streams.report(0, 40 * MIB)
     streams.close()
-    process_size.return_value = 24 * MIB
+    process_size.return_value = 32 * MIB
     sweep()
     server.open("one large response", 48 * MIB).close()
     assert server.closed == []

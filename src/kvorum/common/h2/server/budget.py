@@ -100,7 +100,9 @@ class MemoryBudget:
         If others have buffered little, that is 0, so that the largest response always fits."""
         if self.buffered - own <= self.limit // 8:
             return 0
-        return max(0, min(self.object_heap, self.limit // 2) - self.requests - self.retained)
+        # Any busy process keeps some, which is no reason to close connections.
+        heap = min(self.object_heap - self.limit // 8, self.limit // 2)
+        return max(0, heap - self.requests - self.retained)
 
     # Requests
 
