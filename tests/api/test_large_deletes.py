@@ -9,13 +9,13 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from support.embedded import Refused, op, serving, story
+from support.embedded import Refused, op, serving, status, story
 from support.loops import until
-from support.rpc import DELETE_RANGE, RANGE, TXN
+from support.rpc import DELETE_RANGE, LEASE_GRANT, PUT, RANGE, TXN
 
 from kvorum.member.api.rpc import kv, large_deletes
 from kvorum.member.mvcc import index
-from kvorum.member.server.kv import validate
+from kvorum.member.server.kv import refusals, validate
 
 pytestmark = pytest.mark.plain
 PUTS = [op("put", key=b"k%03d" % number) for number in range(100)]
@@ -56,7 +56,6 @@ async def test_a_put_overtakes_the_delete_and_is_deleted(tmp_path: Path) -> None
 async def test_a_delete_whose_range_outgrows_the_limit_is_refused_and_freed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(large_deletes, "KEEP_SECONDS", 0.01)
     monkeypatch.setattr(validate, "MAX_DELETED", 100)
     async with serving(tmp_path) as (member, client):
         await client.call(TXN, success=PUTS)
@@ -102,3 +101,34 @@ async def test_repeated_deletes_wait_only_while_others_write(
             await client.put(b"other")
         assert (await delete).deleted == 100
         assert now() - started > 2.9  # half of its timeout
+
+
+@story
+async def test_a_put_overtakes_concurrent_deletes(tmp_path: Path) -> None:
+    async with serving(tmp_path) as (member, client):
+        await client.call(TXN, success=PUTS)
+        keys, delete = member.server.state.store.index, op("delete_range", key=b"k", range_end=b"l")
+        with never_prepared(keys):
+            deletes = asyncio.gather(*(client.call(TXN, success=[delete]) for _ in range(3)))
+            await until(lambda: bool(keys._plans))
+            revision = await client.put(b"other")
+        assert [response.header.revision for response in await deletes] == [revision + 1] * 3
+
+
+@story
+async def test_the_length_of_the_keys_is_limited_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(validate, "MAX_BYTES", 2000)
+    monkeypatch.setattr(kv, "MAX_BYTES", 2000)
+    a, b, c = (letter * 1000 for letter in (b"a", b"b", b"c"))
+    async with serving(tmp_path) as (_, client):
+        await client.call(LEASE_GRANT, ID=5, TTL=600)
+        await client.call(TXN, success=[op("put", key=key, lease=5) for key in (a, b)])
+        assert await client.error(PUT, key=c, lease=5) == status(refusals.TooManyAttached)
+        await client.put(c)
+        refusal = await client.error(DELETE_RANGE, key=b"a", range_end=b"z")
+        assert refusal == status(refusals.TooLargeDeleted)
+        await client.call(DELETE_RANGE, key=a)
+        await client.call(PUT, key=c, lease=5)
+        assert (await client.call(DELETE_RANGE, key=b"a", range_end=b"z")).deleted == 2

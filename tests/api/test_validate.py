@@ -316,6 +316,18 @@ def size(key: bytes) -> int:
     return int(key)
 
 
+def live_size(key: bytes, end: bytes) -> tuple[int, int]:
+    """All keys are short, and live unless the end of the range says otherwise."""
+    return 0 if end == b"deleted" else int(key), 0
+
+
+def test_the_tombstones_of_one_range_do_not_count() -> None:
+    live, deleted = (delete(b"%d" % MAX_DELETED, end) for end in (b"z", b"deleted"))
+    check_effort(take_apart(txn([live, deleted])), width, size, live_size)
+    with pytest.raises(TooManyDeleted):
+        check_effort(take_apart(txn([deleted] * 3)), width, size, live_size)
+
+
 @pytest.mark.parametrize("depth", [0, 3])
 def test_what_is_written_in_one_go_has_a_bound(depth: int) -> None:
     half = MAX_DELETED // 2
@@ -323,17 +335,20 @@ def test_what_is_written_in_one_go_has_a_bound(depth: int) -> None:
     over = txn([delete(b"%d" % half, b"z")], [delete(b"%d" % (half + 1), b"z")])
     for _ in range(depth):
         fits, over = txn([pb.RequestOp(request_txn=fits)]), txn([pb.RequestOp(request_txn=over)])
-    check_effort(take_apart(fits), width, size)
+    check_effort(take_apart(fits), width, size, live_size)
     with pytest.raises(TooManyDeleted, match="100000"):
-        check_effort(take_apart(over), width, size)
+        check_effort(take_apart(over), width, size, live_size)
 
 
 def test_what_is_compared_in_one_go_has_a_bound() -> None:
     compare = pb.Compare(key=b"%d" % MAX_COMPARED, range_end=b"z")
-    check_effort(take_apart(pb.TxnRequest(compare=[compare])), width, size)
+    check_effort(take_apart(pb.TxnRequest(compare=[compare])), width, size, live_size)
     with pytest.raises(TooManyCompared, match="10000"):
         check_effort(
-            take_apart(pb.TxnRequest(compare=[compare, pb.Compare(key=b"k")])), width, size
+            take_apart(pb.TxnRequest(compare=[compare, pb.Compare(key=b"k")])),
+            width,
+            size,
+            live_size,
         )
 
 
@@ -345,10 +360,10 @@ def test_the_bytes_that_are_compared_have_a_bound() -> None:
         compare = pb.Compare(target=pb.Compare.VALUE, key=b"%d" % keys, range_end=b"z", value=value)
         steps = take_apart(pb.TxnRequest(compare=[compare]))
         if fits:
-            check_effort(steps, width, size)
+            check_effort(steps, width, size, live_size)
         else:
             with pytest.raises(TooLargeCompares):
-                check_effort(steps, width, size)
+                check_effort(steps, width, size, live_size)
 
 
 def test_the_values_that_puts_keep_have_a_bound() -> None:
@@ -357,15 +372,20 @@ def test_the_values_that_puts_keep_have_a_bound() -> None:
         pb.RequestOp(request_put=pb.PutRequest(key=key, ignore_value=True))
         for key in (half, half, b"1")
     ]
-    check_effort(take_apart(txn(puts[:2])), width, size)
+    check_effort(take_apart(txn(puts[:2])), width, size, live_size)
     with pytest.raises(TooLargeKept):
-        check_effort(take_apart(txn(puts)), width, size)
+        check_effort(take_apart(txn(puts)), width, size, live_size)
 
 
 def test_compares_of_empty_ranges_count() -> None:
     compare = pb.Compare(key=b"0", range_end=b"z")
     with pytest.raises(TooManyCompared):
-        check_effort(take_apart(pb.TxnRequest(compare=[compare] * (MAX_COMPARED + 1))), width, size)
+        check_effort(
+            take_apart(pb.TxnRequest(compare=[compare] * (MAX_COMPARED + 1))),
+            width,
+            size,
+            live_size,
+        )
 
 
 def test_a_transaction_is_taken_apart_only_as_far_as_it_may_go() -> None:

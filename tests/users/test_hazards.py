@@ -428,3 +428,18 @@ async def test_an_empty_transaction_is_nobodys_secret(tmp_path: Path) -> None:
         assert await site.with_token("?").error(TXN) == NOT_VALID
         nested = [op("txn")]  # this one goes through the log, which etcd lets everybody use
         assert await site.nobody.error(TXN, success=nested) == status(errors.UserEmpty)
+
+
+@story
+async def test_limits_do_not_reveal_forbidden_keys(tmp_path: Path) -> None:
+    """Otherwise, the error would tell on which side of a bound a key is."""
+    async with checking_users(tmp_path) as site:
+        await site.root.call(TXN, success=[op("put", key=b"zz%d" % n) for n in range(100)])
+        compares = {"compare": [{"key": b"zz", "range_end": b"z{"}] * 101}
+        long_value = {"key": b"zz", "range_end": b"z{", "target": "VALUE", "value": bytes(400_000)}
+        writes = {"success": [op("put", key=b"zz")]}
+        for fields in compares, compares | writes, {"compare": [long_value]}:
+            assert "at most" in (await site.root.error(TXN, **fields))[1]
+            assert await site.nobody.error(TXN, **fields) == status(errors.UserEmpty)
+            for user in "roleless", "one":
+                assert await (await site.client(user)).error(TXN, **fields) == DENIED

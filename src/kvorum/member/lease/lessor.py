@@ -112,6 +112,7 @@ class Lease:
         self.queued = math.inf
         self.renewed = False  # since this member became the primary
         self.keys: set[bytes] | None = None  # created with the first key; many leases have none
+        self.key_bytes = 0
         self.unread = False
         """Whether the lease existed before the last restart, and its keys have not been needed
         since."""
@@ -317,11 +318,12 @@ class Lessor:
         keys = list(lease.keys or ()) if lease is not None else []
         return _in_order(keys, None, size)
 
-    def has_room(self, id: LeaseID, key: bytes, most: int) -> bool:
-        """Whether a lease would have at most ``most`` keys after ``key`` is attached to it."""
+    def has_room(self, id: LeaseID, key: bytes, max_keys: int, max_bytes: int) -> bool:
+        """Whether the keys of a lease would be within these limits after ``key`` is attached."""
         lease = self.get(id)
-        keys = None if lease is None else lease.keys
-        return keys is None or len(keys) < most or key in keys
+        if lease is None or lease.keys is None or key in lease.keys:
+            return True
+        return len(lease.keys) < max_keys and lease.key_bytes + len(key) <= max_bytes
 
     def time_to_live(self, id: LeaseID, now: float) -> TimeToLive | None:
         """Return the remaining time of a lease, or None if it does not exist.
@@ -367,12 +369,15 @@ class Lessor:
             return
         if former is not None and former.keys is not None:
             former.keys.discard(key)
+            former.key_bytes -= len(key)
         self._join(lease, key)
 
     def _join(self, lease: Lease, key: bytes) -> None:
         if lease.keys is None:
             lease.keys = set()
-        lease.keys.add(key)
+        if key not in lease.keys:
+            lease.keys.add(key)
+            lease.key_bytes += len(key)
         self._lease_of[key] = lease
 
     def _read(self, lease: Lease) -> Lease:
@@ -391,6 +396,7 @@ class Lessor:
         lease = self._lease_of.pop(key, None)
         if lease is not None and lease.keys is not None:
             lease.keys.discard(key)
+            lease.key_bytes -= len(key)
 
     def detach_all(self, keys: Iterable[bytes]) -> None:
         """Detach many keys from their leases."""
@@ -553,7 +559,7 @@ class Lessor:
         self._held = held
         self._lease_of = {}
         for lease in self._leases.values():
-            lease.keys, lease.unread = None, True
+            lease.keys, lease.key_bytes, lease.unread = None, 0, True
 
 
 def _in_order(items: list[Any], key: Callable[[Any], Any] | None, size: int) -> Iterator[list[Any]]:

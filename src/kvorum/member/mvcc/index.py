@@ -448,6 +448,18 @@ class LayeredIndex:
                 dead += len(layer.dead.keys(key, last, False, last is not None))
         return self.count(key, end) + dead
 
+    def live_size(self, key: bytes, end: bytes) -> tuple[int, int]:
+        """Return the number of live keys in a range, and the total length of the long ones."""
+        count, size = self.count(key, end), 0
+        last = None if end == TO_THE_END else end
+        for layer in self._layers():
+            if count and (layer.long or layer is self._long):
+                for keys, sign in (layer.names, 1), (layer.dead, -1):
+                    for name in keys.keys(key, last, False, last is not None):
+                        if len(name) >= KEY_LIMIT:
+                            size += sign * len(name)
+        return count, size
+
     def count(self, key: bytes, end: bytes) -> int:
         """Return the number of live keys in a range."""
         if not end:

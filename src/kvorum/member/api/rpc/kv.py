@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from time import perf_counter
-from typing import Final
+from typing import Any, Final
 
 from kvorum.common import errors, failpoint
 from kvorum.common.errors import EtcdError
@@ -49,6 +49,7 @@ from kvorum.member.server.kv.ranges import (
 )
 from kvorum.member.server.kv.refusals import (
     MAX_ATTACHED,
+    MAX_BYTES,
     RANGE_KEYS,
     RangeStreamFiltersUnsupported,
     RangeStreamUnsupported,
@@ -207,27 +208,66 @@ class KVService:
         # fails both checks gets the quota error.
         if not (self._quota.ample or self._no_space.lets_in(call, put_cost(request))):
             return
-        if not isinstance(request, PlainPut):
-            check_put(request)
-            if request.lease:
-                self._check_lease(request)
-            if request.ignore_value:
-                call.reserve(self._store.size_of(request.key))
-            self._charge_reads(call, [(PUT, request, 0)])
         if len(message) >= HEAVY:
             self._sampler.heavy(call, "/etcdserverpb.KV/Put", request.key, len(message))
-        self._proposer.propose("put", request, call)
+        if isinstance(request, PlainPut):
+            self._proposer.propose("put", request, call)
+        else:
+            check_put(request)
+            self._authorize("put", request, call)
 
     def delete_range(self, call: Call, request: pb.DeleteRangeRequest, message: bytes) -> None:
         # The quota is not checked, because clients free space with deletes.
         check_delete(request)
-        steps: Steps = [(DELETE, request, 0)]
-        keys = self._check_effort(steps) if request.range_end else 0
-        self._charge_reads(call, steps)
-        if keys < MIN_KEYS:
-            self._propose("delete_range", request, call, keys)
+        self._authorize("delete_range", request, call)
+
+    def _authorize(self, kind: str, request: Any, call: Call) -> None:
+        """Call `_admit` if the caller has permission. Its errors and delays depend on the stored
+        keys, so anybody else could find out their names by bisection."""
+        try:
+            self._callers.check_permission(kind, request, call)
+        except EtcdError:
+            if kind == "txn" and is_read_only(request) and is_serializable(request):
+                raise
+            # Another member may have just granted the permission.
+            self._reads.read(partial(self._authorize_again, kind), request, call)
         else:
-            self._propose_large("delete_range", request, call, steps)
+            self._admit(kind, request, call)
+
+    def _authorize_again(self, kind: str, request: Any, call: Call) -> None:
+        if call.done:
+            return
+        try:
+            self._callers.check_permission(kind, request, call)
+            call.principal = self._callers.find(call)
+            self._admit(kind, request, call)
+        except EtcdError as error:
+            fail(call, error)
+
+    def _admit(self, kind: str, request: Any, call: Call) -> None:
+        """Check the limits of a put, delete or transaction against the stored keys, and run it."""
+        steps: Steps = (
+            request if kind == "txn" else [(PUT if kind == "put" else DELETE, request, 0)]
+        )
+        keys = 0 if kind == "put" else self._check_effort(steps)
+        for step, op, _ in steps:
+            if step == PUT and op.lease:
+                self.check_lease(op.lease, op.key)
+            if step == PUT and op.ignore_value:
+                call.reserve(self._store.size_of(op.key))
+        if kind != "txn" or not is_read_only(steps):
+            self._charge_reads(call, steps)
+            if keys < MIN_KEYS:
+                self._propose(kind, request, call, keys)
+            else:
+                propose = partial(self._propose_large, kind, request, call, steps)
+                self._large_deletes.submit(call, steps, propose, keys * KEY_COST)
+            return
+        call.charge(keys * KEY_COST)
+        if is_serializable(steps):
+            self._run_txn(steps, call)
+        else:
+            self._reads.read(self._run_txn, steps, call)
 
     def _propose(self, kind: str, request: object, call: Call, keys: int) -> None:
         """Propose a write that visits this many keys."""
@@ -235,22 +275,12 @@ class KVService:
         self._proposer.propose(kind, request, call)
 
     def _propose_large(self, kind: str, request: object, call: Call, steps: Steps) -> None:
-        """Like `_propose`, after preparing the largest delete."""
-
-        def propose() -> None:
-            # The ranges may have grown meanwhile.
-            self._propose(kind, request, call, self._check_effort(steps))
-
-        try:
-            self._callers.check_read(kind, request, call)
-        except EtcdError:
-            propose()  # the log decides, but a stranger must not keep others from preparing
-        else:
-            self._large_deletes.submit(call, steps, propose)
+        # The ranges may have grown while the request waited.
+        self._propose(kind, request, call, self._check_effort(steps))
 
     def _check_effort(self, steps: Steps) -> int:
-        # The index is replaced when a leader has sent its database.
-        return check_effort(steps, self._store.index.width, self._store.size_of)
+        index = self._store.index  # replaced when a leader has sent its database
+        return check_effort(steps, index.width, self._store.size_of, index.live_size)
 
     def _charge_reads(self, call: Call, steps: Steps) -> None:
         """Charge a write for the large values that it reads while all later entries wait."""
@@ -271,8 +301,9 @@ class KVService:
                 break
         call.charge(size)
 
-    def _check_lease(self, request: pb.PutRequest) -> None:
-        if not self._lessor.has_room(LeaseID(request.lease), request.key, MAX_ATTACHED):
+    def check_lease(self, lease: int, key: bytes) -> None:
+        """Raise TooManyAttached if the lease has no room for this key."""
+        if not self._lessor.has_room(LeaseID(lease), key, MAX_ATTACHED, MAX_BYTES):
             raise TooManyAttached
 
     def txn(self, call: Call, request: pb.TxnRequest, message: bytes) -> None:
@@ -280,26 +311,9 @@ class KVService:
         if not (self._quota.ample or self._no_space.lets_in(call, txn_cost(steps))):
             return
         check_txn(steps, self._max_txn_ops)
-        keys = self._check_effort(steps)
-        for kind, step, _ in steps:
-            if kind == PUT and step.lease:
-                self._check_lease(step)
-            if kind == PUT and step.ignore_value:
-                call.reserve(self._store.size_of(step.key))
         if len(message) >= HEAVY:
             self._sampler.heavy(call, "/etcdserverpb.KV/Txn", _first_key(steps), len(message))
-        if not is_read_only(steps):
-            self._charge_reads(call, steps)
-            if keys < MIN_KEYS:
-                self._propose("txn", steps, call, keys)
-            else:
-                self._propose_large("txn", steps, call, steps)
-            return
-        call.charge(keys * KEY_COST)
-        if is_serializable(steps):
-            self._run_txn(steps, call)
-        else:
-            self._reads.read(self._run_txn, steps, call)
+        self._authorize("txn", steps, call)
 
     def _run_txn(self, steps: Steps, call: Call) -> None:
         if call.done:

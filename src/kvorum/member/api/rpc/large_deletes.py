@@ -4,6 +4,7 @@ them."""
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Iterator
 from math import inf
 from typing import Final
@@ -24,35 +25,39 @@ PACED_KEYS: Final = 15_000
 KEYS_PER_SECOND: Final = 16_000
 """At this rate, such deletes block the member for about 4% of the time."""
 MAX_DELAY: Final = 3.0
-"""Seconds for which a delete waits at most. It never waits for more than half of its timeout."""
+"""Seconds for which a delete is paced at most, and never for more than half of its timeout."""
 PREPARE_SECONDS: Final = 1.0
 """After this long, a delete is proposed anyway. Others may keep writing to its range."""
-KEEP_SECONDS: Final = 2.0
-"""How long the result is kept for a request that is not applied, or takes its other branch."""
+APPLY_SECONDS: Final = 2.0
+"""How long the next delete waits for one that was proposed, but is not applied."""
+POLL_SECONDS: Final = 0.01
 
 
 class LargeDeletes:
-    """Holds one delete at a time, which bounds the memory. See `mvcc.deletion`."""
+    """A queue that prepares and proposes one delete at a time. That bounds the memory, and other
+    writes wait for at most one of them. See `mvcc.deletion`."""
 
     def __init__(self, store: Store, proposer: Proposer, loop: asyncio.AbstractEventLoop) -> None:
         self._store = store
         self._proposer = proposer
         self._loop = loop
+        self._queue: deque[tuple[Call, Iterator[float]]] = deque()
         self._range = (b"", b"")
-        self._is_busy = False
         self._next_due = -inf
-        self._timer: asyncio.TimerHandle | None = None
 
-    def submit(self, call: Call, steps: Steps, propose: Callable[[], None]) -> None:
+    def submit(self, call: Call, steps: Steps, propose: Callable[[], None], cost: int) -> None:
         """Prepare the largest delete of a write, and then call ``propose``, unless the call was
-        canceled. Call it at once if there is little to delete, or another delete is being held."""
-        keys, key, end = (0, b"", b"") if self._is_busy else self._largest_delete(steps)
+        canceled. Call it at once if there is little to delete. ``cost`` is for `Call.charge`."""
+        keys, key, end = self._largest_delete(steps)
         if keys < MIN_KEYS:
             propose()
             return
-        self._discard()
-        self._range, self._is_busy = (key, end), True
-        self._loop.call_soon(self._step, call, self._prepare(call, keys, propose))
+        if self._queue and not self._queue[-1][0].done:
+            call.charge(cost)  # so that one connection cannot fill the queue
+        if not self._queue:
+            self._loop.call_soon(self._step)
+        latest = self._loop.time() + min(MAX_DELAY, (call.timeout or inf) / 2)
+        self._queue.append((call, self._run((key, end), keys, latest, propose)))
 
     def _largest_delete(self, steps: Steps) -> tuple[int, bytes, bytes]:
         """Return the number of keys and the range, if the write were applied now."""
@@ -66,40 +71,45 @@ class LargeDeletes:
         ranges = [(op.key, op.range_end) for kind, op, _ in chosen if kind == DELETE]
         return max(((count(key, end), key, end) for key, end in ranges), default=(0, b"", b""))
 
-    def _prepare(self, call: Call, keys: int, propose: Callable[[], None]) -> Iterator[float]:
-        """Yield the seconds to wait between the steps."""
+    def _run(
+        self, bounds: tuple[bytes, bytes], keys: int, latest: float, propose: Callable[[], None]
+    ) -> Iterator[float]:
+        """Yield the seconds to wait between the steps. Pacing ends at the time ``latest``."""
         now, revision = self._loop.time, self._store.rev
-        due = min(self._next_due, now() + (call.timeout or inf) / 2)
+        self._range = bounds
         yield from self._read_keys()
         if keys >= PACED_KEYS:
             # If nobody has written meanwhile, a delay is unlikely to help anybody.
-            if self._store.rev != revision and now() < due:
-                yield due - now()
-                yield from self._read_keys()
-            self._next_due = now() + min(MAX_DELAY, keys / KEYS_PER_SECOND)
+            while self._store.rev != revision and now() < min(latest, self._next_due):
+                if len(self._queue) > 1:
+                    break  # the connections of the others are not being read
+                yield POLL_SECONDS
+            yield from self._read_keys()
+            self._next_due = now() + keys / KEYS_PER_SECOND
         propose()
+        deadline = now() + APPLY_SECONDS
+        while now() < deadline:  # `_step` stops when the call is done
+            yield POLL_SECONDS
 
     def _read_keys(self) -> Iterator[float]:
         deadline = self._loop.time() + PREPARE_SECONDS
         while self._loop.time() < deadline and not self._store.index.prepare_delete(*self._range):
             yield 0
 
-    def _step(self, call: Call, steps: Iterator[float]) -> None:
+    def _step(self) -> None:
+        call, steps = self._queue[0]
         try:
             # After the proposer, the store is closed, too.
             if self._proposer.closed is not None:
                 fail(call, self._proposer.closed)
             elif not call.done and (delay := next(steps, None)) is not None:
-                self._loop.call_later(delay, self._step, call, steps)
+                self._loop.call_later(delay, self._step)
                 return
         except EtcdError as error:
             fail(call, error)
         except Exception as error:
             break_off(call, "a large delete", error, log_failure)
-        self._is_busy = False
-        self._timer = self._loop.call_later(KEEP_SECONDS, self._discard)
-
-    def _discard(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
         self._store.index.discard_prepared(*self._range)
+        self._queue.popleft()
+        if self._queue:
+            self._loop.call_soon(self._step)

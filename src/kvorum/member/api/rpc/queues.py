@@ -72,6 +72,12 @@ class Queues:
         # As in etcd's client, so that acquiring a free lock takes only one request.
         request.success.append(first)
         request.failure.append(first)
+        try:
+            self._kv.check_lease(lease, key)
+        except EtcdError:
+            # Only a caller with permission may learn that the lease is full.
+            self._server.users.callers.check_permission("txn", take_apart(request), call)
+            raise
 
         def undo(message: bytes) -> None:
             if pb.TxnResponse.FromString(message).succeeded:

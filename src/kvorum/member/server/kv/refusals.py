@@ -22,8 +22,8 @@ RANGE_KEYS: Final = 10
 MAX_BYTES: Final = 32 * 1024 * 1024
 """Maximum size of the values that a transaction may compare with, counted once for every key that a
 value is compared with. This is also the maximum size of the values that its puts with
-``ignore_value`` may write again. Both are in bytes, and neither depends on the size of the
-request."""
+``ignore_value`` may write again. The keys of a lease, and the keys above 510 bytes that a request
+deletes, have the same limit. All are in bytes, and none depends on the size of the request."""
 MAX_DELETED: Final = 100_000
 """Maximum number of keys that one request may delete. They all get the same revision, so no other
 write can be applied in between."""
@@ -72,10 +72,20 @@ class TooManyDeleted(
     """Raised when the ranges that a request deletes contain too many keys."""
 
 
+class TooLargeDeleted(
+    errors.EtcdError,
+    code=errors.Code.INVALID_ARGUMENT,
+    message=f"kvorum: one request may delete at most {MAX_BYTES} bytes of long keys;"
+    " delete the range in parts",
+):
+    """Raised when the keys that a request deletes are too long in total."""
+
+
 class TooManyAttached(
     errors.EtcdError,
     code=errors.Code.INVALID_ARGUMENT,
-    message=f"kvorum: a lease may have at most {MAX_ATTACHED} keys; use several leases",
+    message=f"kvorum: a lease may have at most {MAX_ATTACHED} keys, with {MAX_BYTES} bytes in"
+    " total; use several leases",
 ):
     """Raised when a request attaches another key to a lease that already has this many."""
 

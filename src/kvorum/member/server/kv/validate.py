@@ -16,6 +16,7 @@ from kvorum.member.server.kv.refusals import (
     MAX_DELETED,
     RANGE_KEYS,
     TooLargeCompares,
+    TooLargeDeleted,
     TooLargeKept,
     TooManyCompared,
     TooManyDeleted,
@@ -91,19 +92,30 @@ def check_txn(steps: Steps, max_ops: int) -> None:
 
 
 def check_effort(
-    steps: Steps, width: Callable[[bytes, bytes], int], size: Callable[[bytes], int]
+    steps: Steps,
+    width: Callable[[bytes, bytes], int],
+    size: Callable[[bytes], int],
+    live_size: Callable[[bytes, bytes], tuple[int, int]],
 ) -> int:
     """Return how many keys the transaction compares or deletes. Raise one of the errors in
     `refusals` if it would keep all other clients waiting for too long, because writes cannot be
     interrupted. ``width`` returns the number of keys in a range, and ``size`` the size of a key's
-    current record in bytes."""
-    compared = compared_bytes = deleted = kept = 0
+    current record in bytes. ``live_size`` is the index's method of that name."""
+    compared = compared_bytes = deleted = deleted_bytes = tombstones = kept = 0
     for kind, request, _ in steps:
         # Each of these checks ends the loop early, because the loop itself can take long.
         if kind == DELETE:
-            deleted += width(request.key, request.range_end) if request.range_end else 1
-            if deleted > MAX_DELETED:
+            keys = width(request.key, request.range_end) if request.range_end else 1
+            deleted += keys
+            if request.range_end and keys and deleted <= 2 * MAX_DELETED:
+                live, long_bytes = live_size(request.key, request.range_end)
+                deleted_bytes += long_bytes
+                # Those of one range are free, so that a range can be deleted in parts.
+                tombstones = max(tombstones, min(keys - live, MAX_DELETED))
+            if deleted - tombstones > MAX_DELETED:
                 raise TooManyDeleted
+            if deleted_bytes > MAX_BYTES:
+                raise TooLargeDeleted
         elif kind == PUT and request.ignore_value:
             kept += size(request.key)
             if kept > MAX_BYTES:
@@ -119,7 +131,7 @@ def check_effort(
                     raise TooManyCompared
                 if compared_bytes > MAX_BYTES:
                     raise TooLargeCompares
-    return compared + deleted
+    return compared + deleted + deleted_bytes // 1024  # a KiB takes about as long as a key
 
 
 class _Written:

@@ -129,6 +129,11 @@ class Callers:
         if self.auth.enabled:
             self.auth.check_root(self.find_by(token) if token else NAMELESS)
 
+    def check_permission(self, kind: str, request: object, call: Call) -> None:
+        """Raise an `EtcdError` if the request would be denied if it were applied now."""
+        if self.auth.enabled:
+            self.permissions.check(kind, request, self.recognize(call))
+
     def check_read(self, kind: str, request: object, call: Call) -> None:
         """Raise an `EtcdError` if the caller may not read what a request asks for. This must be
         called just before the read, because permissions may have changed while the request waited
