@@ -115,7 +115,8 @@ class Proxy:
 
     def _start(self, rpc: Rpc, call: Call, message: bytes, metadata: Metadata) -> None:
         self.upstream.check_size(message)
-        call.reserve(TASK_MEMORY + check_fields(rpc.request, message, MAX_STEPS))
+        # Unlike in a member, there are also copies with the prefix, and in the upstream's frames.
+        call.reserve(TASK_MEMORY + 2 * len(message) + check_fields(rpc.request, message, MAX_STEPS))
         if rpc.kind is not MethodKind.UNARY or rpc.name in _WAITING:
             call.settle()  # it may wait for other calls of the same client
         elif rpc.name in _WITH_PASSWORD:
