@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import tracemalloc
 from collections.abc import Iterator
 
 import pytest
@@ -83,3 +84,16 @@ def test_one_that_rests_holds_up_no_page(member: Member) -> None:
     assert reads()
     replica.rest()
     assert not reads()
+
+
+def test_large_values_are_not_all_in_memory_at_once(member: Member) -> None:
+    with Client(member.endpoint) as db:
+        revision = max(db.put("a", bytes(1 << 20)) for _ in range(30))
+    refreshed(replica := open_replica(member), revision)
+    replica._number = -1  # read everything again
+    tracemalloc.start()
+    try:
+        replica.refresh()
+        assert tracemalloc.get_traced_memory()[1] < 10 << 20
+    finally:
+        tracemalloc.stop()

@@ -11,7 +11,6 @@ import os
 import signal
 import sys
 from collections.abc import Iterator, Sequence
-from itertools import islice
 from operator import lt
 from pathlib import Path
 from typing import Final
@@ -25,6 +24,7 @@ from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.database import ENVIRONMENTS
 from kvorum.member.backend.errors import CorruptError, CorruptRecord
 from kvorum.member.backend.sums import are_sound, is_sound
+from kvorum.member.backend.view import take_bounded
 
 SMALL_FILE_ROWS: Final = 10_000
 """A file with at most this many rows is checked in this process, in up to 50 ms."""
@@ -118,7 +118,7 @@ def _chunks(
     """Yield the keys and values of a table. Raises CorruptError unless they are in order, and as
     many as LMDB has counted."""
     rows, last, count = iter(txn.cursor(db)), b"", 0
-    while chunk := list(islice(rows, _CHUNK_ROWS)):
+    while chunk := take_bounded(rows, _CHUNK_ROWS):
         keys, values = zip(*chunk, strict=True)
         if not all(map(lt, (last, *keys), keys)):
             raise CorruptError("its rows are out of order")

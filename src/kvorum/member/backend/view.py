@@ -84,7 +84,7 @@ def _take(items: Iterator[Item], size: int) -> list[Item]:
     return list(islice(items, size))
 
 
-def _take_bounded(items: Iterator[Item], size: int) -> list[Item]:
+def take_bounded(items: Iterator[Item], size: int) -> list[Item]:
     """Return up to `size` items, or fewer if their values are long."""
     chunk: list[Item] = []
     room = CHUNK_BYTES
@@ -206,7 +206,7 @@ class ReadView:
                     items = stored_range(txn, self._database, bucket, lo=lo, hi=hi)
                     # LMDB stores values larger than about half a page on separate pages. If there
                     # are no such pages, all values are short, and there is no need to measure them.
-                    take = _take_bounded if txn.stat(db)["overflow_pages"] else _take
+                    take = take_bounded if txn.stat(db)["overflow_pages"] else _take
                 chunk = take(items, size)
             if not chunk:
                 break

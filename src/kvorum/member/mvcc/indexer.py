@@ -19,7 +19,6 @@ import gc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import google_crc32c
@@ -30,6 +29,7 @@ from kvorum.member.backend import Bucket, DamagedFile, SortedRevisions, ViewLost
 from kvorum.member.backend.bucket import INDEX_OWNER
 from kvorum.member.backend.derived import new_id
 from kvorum.member.backend.hash import with_pauses
+from kvorum.member.backend.view import take_bounded
 from kvorum.member.mvcc.index import LayeredIndex, Mismatch
 from kvorum.member.mvcc.layer import Layer
 from kvorum.member.mvcc.ownership import NOBODY, Ownership, decode
@@ -195,7 +195,7 @@ class Indexer:
         store, count = self._store, 0
         records = store.records_after(last, store.rev, max(finished, scheduled))
         with _no_collection():
-            while chunk := list(islice(records, _CHUNK)):
+            while chunk := take_bounded(records, _CHUNK):
                 count += len(chunk)
                 store.largest = max(store.largest, store.index.replay(chunk, doubted=bool(last)))
                 if store.index.changes >= MADE_AT_ONCE:

@@ -11,13 +11,13 @@ Three rules keep both files consistent with each other (see ``indexer.py``):
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import Final
 
 from kvorum.common.types import Revision
 from kvorum.member.backend import Bucket
 from kvorum.member.backend.foreign import ForeignDatabase, ForeignTables
 from kvorum.member.backend.reading import BackendReader
+from kvorum.member.backend.view import take_bounded
 from kvorum.member.mvcc.index import LayeredIndex
 from kvorum.member.mvcc.reading import StoreReader
 from kvorum.member.mvcc.stored import StoredIndex
@@ -85,7 +85,7 @@ class Replica:
         """Add the records that the index lacks."""
         store = self.store
         records = store.reader.scan(Bucket.KEY, self._last + b"\0" if self._last else b"")
-        while chunk := list(islice(records, _CHUNK)):
+        while chunk := take_bounded(records, _CHUNK):
             store.largest = max(store.largest, index.replay(chunk))
             self._last = chunk[-1][0]
 
