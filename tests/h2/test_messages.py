@@ -81,3 +81,13 @@ def test_a_message_in_tiny_pieces_is_put_together_on_the_way() -> None:
             assert inbox.next() is None
     assert inbox.next() == message
     assert inbox.next() == b"next"
+
+
+def test_the_rest_of_a_discarded_message_is_not_taken_for_another() -> None:
+    inner = b"\0\0\0\0\1x"
+    inbox = Inbox(100, False)
+    inbox.feed(b"\0\0\0\0\6")
+    inbox.discard()
+    inbox.feed(inner)
+    assert not inbox.next_exceeds(0)
+    assert inbox.next() is None

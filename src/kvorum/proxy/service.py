@@ -51,6 +51,8 @@ member accepts by default."""
 MAX_HASHING: Final = 8
 """How many calls with a password a member gets at a time. It queues them per connection, so a long
 queue there would make all clients wait for one."""
+EXTRA_COPIES: Final = 2
+"""Unlike in a member, a request is also in memory with its prefix, and in the upstream's frames."""
 RANGE_LANES: Final = 7
 """How many connections carry the writes that `_writes_ranges` selects."""
 
@@ -115,8 +117,8 @@ class Proxy:
 
     def _start(self, rpc: Rpc, call: Call, message: bytes, metadata: Metadata) -> None:
         self.upstream.check_size(message)
-        # Unlike in a member, there are also copies with the prefix, and in the upstream's frames.
-        call.reserve(TASK_MEMORY + 2 * len(message) + check_fields(rpc.request, message, MAX_STEPS))
+        copies = EXTRA_COPIES * len(message)
+        call.reserve(TASK_MEMORY + copies + check_fields(rpc.request, message, MAX_STEPS))
         if rpc.kind is not MethodKind.UNARY or rpc.name in _WAITING:
             call.settle()  # it may wait for other calls of the same client
         elif rpc.name in _WITH_PASSWORD:
@@ -301,7 +303,8 @@ def _converse(
 
     def received(message: bytes) -> None:
         try:
-            size = TASK_MEMORY + REQUEST_COPIES * len(message) + check_fields(rpc.request, message)
+            copies = (REQUEST_COPIES + EXTRA_COPIES) * len(message)
+            size = TASK_MEMORY + copies + check_fields(rpc.request, message)
             call.retain(size)
             queue.put_nowait((receive(message), size))
         except DecodeError as error:

@@ -66,6 +66,13 @@ class Inbox:
                 self._parts[-_LOOSE_PARTS:] = [b"".join(self._parts[-_LOOSE_PARTS:])]
                 self._loose = 1
 
+    def discard(self) -> None:
+        """Free the bytes that are held. No further message is returned, because later bytes may be
+        from the middle of one."""
+        self._parts.clear()
+        self._at = self._loose = 0
+        self._need = 1 << 60
+
     def next(self) -> bytes | None:
         """Return the next complete message, or None if there is none yet.
 

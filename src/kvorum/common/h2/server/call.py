@@ -454,6 +454,11 @@ class Call(Stream):
             budget.requests += size
             self._token = budget.cancel(size)
 
+    def discard_input(self) -> None:
+        """Free the undelivered messages, without ending the call."""
+        if self._inbox is not None:
+            self._inbox.discard()
+
     def _drop_inbox(self) -> None:
         if self._inbox is not None:
             self._server.recv_backlog -= self._inbox.held

@@ -234,7 +234,8 @@ class ServerConnection(Endpoint):
         """Update the account. The owner of the socket has ``unsent`` bytes in memory, and has just
         sent or received ``transferred`` bytes."""
         self._unsent = unsent
-        buffers = self.recv_backlog + len(self._partial) + self.backlog_memory + unsent
+        # A quarter more, for the holes that the pieces of large requests leave in the heap.
+        buffers = self.recv_backlog * 5 // 4 + len(self._partial) + self.backlog_memory + unsent
         streams = max(0, len(self.streams) - self.running) * STREAM_MEMORY
         self.account.report(buffers, streams, transferred)
 
@@ -474,11 +475,13 @@ class ServerConnection(Endpoint):
         if self._strikes > MAX_PING_STRIKES:
             raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "too_many_pings")
 
-    def drop_output(self) -> None:
-        """Free the responses of a connection that is being aborted, without running a handler."""
+    def drop_buffers(self) -> None:
+        """Free the buffers of a connection that is being aborted, without running a handler."""
         self.out.clear()
         for stream in self.streams.values():
             stream.drop_backlog()
+            if isinstance(stream, Call):
+                stream.discard_input()
 
     def lost(self) -> None:
         self.accepting = False

@@ -312,7 +312,7 @@ class Link(asyncio.Protocol):
         elif core is not None and not (self._ending or transport.is_closing()):
             why = MemoryBudgetExhausted.message.encode()
             transport.write(goaway(core.last_sid, ErrorCode.ENHANCE_YOUR_CALM, why))
-            core.drop_output()
+            core.drop_buffers()
         transport.abort()
 
     def _steer(self) -> None:
