@@ -7,6 +7,7 @@ import os
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,7 +25,7 @@ SLACK_BYTES: Final = 100_000_000
 RETURN_SECONDS: Final = 10.0
 """How long it may take to return the rest."""
 FEW_CONNECTIONS: Final = 3
-CROWD_PATIENCE: Final = 4
+CROWD_PATIENCE: Final = 8
 """Clients take turns, so beside more connections, one may wait this many times as long."""
 SAMPLE_SECONDS: Final = 0.01
 LOGIN_SECONDS: Final = 0.1
@@ -75,7 +76,7 @@ class Flooded(Filled):
     def __init__(self, folder: Path, means: Means) -> None:
         # Logins of unknown users take long enough to form a queue.
         super().__init__(folder, means, bcrypt_cost=7)
-        self._patience = means.patience
+        self._patience = means.patience / 2  # as for any filled member
         self.target: Any = self.ours
         reply = self.ours.client.raw(_AUTHENTICATE, _LOGIN)
         self.ours.cluster_id = pb.AuthenticateResponse.FromString(reply.body).header.cluster_id
@@ -99,8 +100,8 @@ class Flooded(Filled):
             flood = pool.submit(case.ask, self.target)
             logins = pool.submit(self._log_in_until, flood)
             while not logins.done():
-                for name, grown in self._growth().items():
-                    peaks[name] = max(peaks[name], grown)
+                for name, grown in (self._growth() | self._helpers()).items():
+                    peaks[name] = max(peaks.get(name, 0), grown)
                 time.sleep(SAMPLE_SECONDS)
             flood.result()
         return self._judge(case, peaks, logins.result())
@@ -119,6 +120,14 @@ class Flooded(Filled):
 
     def _growth(self) -> dict[str, int]:
         return {name: anonymous_bytes(pid) - size for name, (pid, size) in self._before.items()}
+
+    def _helpers(self) -> dict[str, int]:
+        """Return the memory of the member's child processes, such as the sidecar."""
+        children: list[str] = []
+        with suppress(OSError):  # a thread has just ended
+            for thread in Path(f"/proc/{self.ours.pid}/task").iterdir():
+                children += (thread / "children").read_text().split()
+        return {"its helpers": sum(anonymous_bytes(int(pid)) for pid in children)}
 
     def _not_returned(self) -> dict[str, int]:
         growth = self._growth().items()
