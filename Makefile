@@ -35,7 +35,7 @@ $(VENV)/.runs: $(PROJECT)
 $(VENV)/.ready: $(VENV)/.runs
 	@echo "Installing the development tools. This takes about 10 seconds."
 	@$(call install,-r requirements.lock)
-	@$(BIN)/python -m pytest --collect-only tests/alarm >/dev/null # otherwise, each part of the tests would create the same bytecode
+	@$(BIN)/python -m pytest --collect-only tests/unit/member/alarm >/dev/null # otherwise, each part of the tests would create the same bytecode
 	@touch $@
 
 # Compile the hot modules in place. Without a C compiler, they run as plain Python, as in the tests.
@@ -71,7 +71,7 @@ ROOMS_starts := bootstrap cli corruption integrations
 ROOMS_crashes := crash differential
 ROOMS_pages := bench fuzz pages testing tools
 HOT := state doors keys crashes
-HOT_TOO := tests/compiled tests/testing/test_faults.py
+HOT_TOO := tests/e2e/packaging tests/integration/testing/test_faults.py
 NOT_TWICE = $(if $(HOT_AS),$(addprefix --ignore=,$(HOT_TOO)))
 rooms = $(foreach part,$(1),$(ROOMS_$(part)))
 
@@ -95,15 +95,15 @@ test-second: $(VENV)/.ready
 	run() { KVORUM_PLAIN=1 $$second/bin/python -m pytest -rsfE -m "not interop" "$$@"; } && { \
 		run -o cache_dir=.pytest_cache/$@ $(addprefix tests/,tls gateway embed); first=$$?; \
 		export KVORUM_PORTABLE=1; \
-		run -o cache_dir=.pytest_cache/$@-client tests/client --ignore=tests/client/promises && exit $$first; }
+		run -o cache_dir=.pytest_cache/$@-client tests/integration/client --ignore=tests/integration/client/promises && exit $$first; }
 
 # Test the client and the recipes with Linux and the server's packages hidden from them: see
-# tests/support/portable.py.
+# tests/harness/portable.py.
 test-portable: $(VENV)/.ready
-	KVORUM_PLAIN=1 KVORUM_PORTABLE=1 $(PYTEST) -m "not interop" tests/client tests/recipes
+	KVORUM_PLAIN=1 KVORUM_PORTABLE=1 $(PYTEST) -m "not interop" tests/integration/client tests/integration/recipes
 
-# Test the client and the recipes under gevent, without and with TLS: see tests/support/tls_front.py.
-GEVENT_TESTS ?= tests/client tests/recipes
+# Test the client and the recipes under gevent, without and with TLS: see tests/harness/tls_front.py.
+GEVENT_TESTS ?= tests/integration/client tests/integration/recipes
 test-gevent: test-gevent-plain test-gevent-tls
 
 test-gevent-tls: export KVORUM_TLS = 1
@@ -201,7 +201,7 @@ interop: setup etcd37
 OPERATORS = $(patsubst %,tests/interop/test_%.py,backups by_ssh first_ten_minutes operating_page pods systemd)
 # Clusters whose leaders change, which spend most of their time waiting.
 FAILOVERS = $(patsubst %,tests/interop/test_%.py,mixed mixed_members patroni)
-TROUBLES_TEST = tests/interop/test_troubles.py
+TROUBLES_TEST = tests/e2e/doctor/test_troubles.py
 OTHER_PARTS := operators clients failovers troubles compared chaos browser
 
 interop-operators: setup
@@ -218,10 +218,10 @@ interop-clients: setup
 	$(PYTEST) tests/interop $(addprefix --ignore=,$(OPERATORS) $(FAILOVERS) $(TROUBLES_TEST))
 
 interop-chaos: setup
-	$(PYTEST) tests/chaos
+	$(PYTEST) tests/e2e/chaos
 
 interop-browser: setup
-	$(PYTEST) tests/ui
+	$(PYTEST) tests/e2e/ui
 
 interop-compared: setup
 	$(PYTEST) -m interop $(NOT_TWICE) \
@@ -241,12 +241,12 @@ ifdef TORCH_PYTHON
 else
 	$(BIN)/python -m pip install --quiet --index-url https://download.pytorch.org/whl/cpu torch numpy
 endif
-	KVORUM_PLAIN=1 $(PYTEST) tests/integrations/with_torch.py $(ARGS)
+	KVORUM_PLAIN=1 $(PYTEST) tests/integration/integrations/with_torch.py $(ARGS)
 
 # Test recovery after kills and failpoints, repeatedly. Before a release, use CYCLES=200.
 CYCLES ?= 50
 crash: setup
-	$(BIN)/python -m pytest tests/crash --crash-cycles $(CYCLES) --crash-long
+	$(BIN)/python -m pytest tests/e2e/crash --crash-cycles $(CYCLES) --crash-long
 
 # Damage real members in every pairwise combination of circumstances. To repeat a run, use ARGS="--seed n RUN".
 damage-matrix: setup etcd37
@@ -255,7 +255,7 @@ damage-matrix: setup etcd37
 # Test three members in network namespaces with kills, pauses, partitions and packet loss. This requires root.
 MINUTES ?= 10
 chaos: setup
-	$(BIN)/python -m pytest tests/chaos tests/interop/test_mixed.py -rs -s --interop-long \
+	$(BIN)/python -m pytest tests/e2e/chaos tests/interop/test_mixed.py -rs -s --interop-long \
 		--chaos-seconds $$(($(MINUTES) * 60))
 
 soak: setup

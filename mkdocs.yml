@@ -1,4 +1,4 @@
-# The documentation's site: `make docs` builds it. tests/pages tries every example on its pages.
+# The documentation's site: `make docs` builds it. tests/e2e/docs tries every example on its pages.
 site_name: Kvorum
 site_description: etcd in Python, with a client and fixtures for tests
 docs_dir: docs

@@ -21,6 +21,7 @@ from bench.runner import EXPECTED, Outcome, Say
 from bench.sources import puts
 from bench.wire import LoadError, Loop
 from bench.workloads import Settings
+from tests.harness.cached import environment
 
 REPOSITORY: Final = Path(__file__).resolve().parent.parent
 OURS: Final = "kvorum"
@@ -72,10 +73,7 @@ def works() -> list[Work]:
 def environment_of_others() -> Path:
     """The Python that has the other clients. They have requirements of their own, so it is made for
     them, once. LoadError if that fails."""
-    sys.path.append(str(REPOSITORY / "tests"))  # where such environments are made for the tests
-    from support.cached import environment
-
-    programs, why = environment(REPOSITORY / "interop" / "clients.txt")
+    programs, why = environment(REPOSITORY / "tests/interop/requirements/clients.txt")
     if programs is None:
         raise LoadError(why)
     return Path(programs, "python")

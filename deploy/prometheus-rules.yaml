@@ -1,4 +1,4 @@
-# Alerts on members of Kvorum or etcd, by the metrics that both have. tests/deploy/alerts.yaml fires each.
+# Alerts on members of Kvorum or etcd, by the metrics that both have. tests/e2e/deploy/alerts.yaml fires each.
 # `up` knows them by their scrape job, which must have "kvorum" or "etcd" in its name.
 groups:
   - name: kvorum

@@ -14,9 +14,9 @@ from typing import Final
 
 from fuzz.doors import DOORS
 from fuzz.hunt import ENDLESS, Finding, Hunt
-from fuzz.kit import etcd37
 from fuzz.world import Means, Worlds
 from kvorum.testing.processes import Template
+from tests.harness.etcd37 import etcd37
 
 SPREAD: Final = 1_000_000
 

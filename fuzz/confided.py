@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from fuzz.case import Case, Wrong, asked
-from fuzz.kit import Client, Machines, Reply
 from fuzz.world import Means
 from kvorum.commands.up.tokens import parse_token
+from tests.harness.machines import Machines
+from tests.harness.rpc import Client, Reply
 
 GUEST: Final = "guest"
 PASSWORD: Final = "a-password-4711"

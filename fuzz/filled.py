@@ -9,12 +9,12 @@ from typing import Final
 from fuzz.case import Case, Visit, Wrong
 from fuzz.guarded import log_in, set_up
 from fuzz.interesting import LARGE, MANY
-from fuzz.kit import wait_for
 from fuzz.pair import Pair
 from fuzz.prepared import TOGETHER, member_in, once, puts
 from fuzz.world import Means
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import insightpb
+from tests.harness.wait import wait_for
 
 TXN: Final = "/etcdserverpb.KV/Txn"
 COMPACT: Final = "/etcdserverpb.KV/Compact"

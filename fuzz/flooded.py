@@ -13,12 +13,14 @@ from typing import Any, Final
 
 from fuzz.case import REFUSED, WAITS, Case, Wrong, asked
 from fuzz.filled import Filled
-from fuzz.kit import PASSWORD, Client, free_port
 from fuzz.servers import Honest, Kvorum
 from fuzz.world import Means
 from kvorum.common.config.server import DEFAULT_MEMORY_BUDGET
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.process import anonymous_bytes
+from tests.e2e.auth.cases import PASSWORD
+from tests.harness.ports import free_port
+from tests.harness.rpc import Client
 
 SLACK_BYTES: Final = 100_000_000
 """How far a process may grow beyond its budget during a flood, and stay grown after it."""

@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, Final
 
-from fuzz.kit import GRANTS, PASSWORD, USERS
 from fuzz.pair import Pair
 from fuzz.servers import Server
 from fuzz.world import Means
 from kvorum.common.pb import authpb
 from kvorum.member.api.methods import METHODS
+from tests.e2e.auth.cases import GRANTS, PASSWORD, USERS
 
 AUTH: Final = "/etcdserverpb.Auth/"
 

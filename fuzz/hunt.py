@@ -11,9 +11,9 @@ from typing import Final
 from fuzz.case import DIFFERS, REFUSED, SILENT, WAITS, Case, Wrong
 from fuzz.chance import Chance
 from fuzz.door import Door
-from fuzz.kit import shrink_steps
 from fuzz.shrink import SECONDS, Row, shrink
 from fuzz.world import World, Worlds
+from tests.interop.differential.shrink import shrink as shrink_steps
 
 ENDLESS: Final = 10**9
 EPISODE: Final = 1000

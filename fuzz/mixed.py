@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Final
 
 from fuzz.case import SILENT, Case, Wrong, asked
-from fuzz.kit import free_port
 from fuzz.servers import HASH, HEALTH, Etcd, Kvorum, Server
 from fuzz.world import Means
 from kvorum.common.pb import etcdserverpb as pb
+from tests.harness.ports import free_port
 
 LAST_WORDS: Final = 3.0
 """Seconds between a member's last answer and its end."""

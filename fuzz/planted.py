@@ -11,26 +11,23 @@ import sys
 from pathlib import Path
 from typing import Final
 
-REPOSITORY: Final = Path(__file__).parents[1]
+from tests.harness.project import ROOT
+
 PROGRAMS: Final = Path(sys.executable).parent
-_CODE: Final = f"""\
-import sys
-sys.path.append({str(REPOSITORY)!r})
-from fuzz.planted import run
-run()
-"""
+_CODE: Final = "from fuzz.planted import run; run()"
 
 
 def program(name: str, fault: str) -> list[str]:
     """The first words of a command that runs ``kvorum``, ``kvorumctl`` or ``kvorumutl``."""
     path = str(PROGRAMS / name)
-    return [sys.executable, "-c", _CODE, fault, path] if fault else [path]
+    planted = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-c", _CODE, fault]
+    return [*planted, path] if fault else [path]
 
 
 def run() -> None:
     """Plant the fault that the first argument names, and be the program that the others are."""
     from fuzz.faults import FAULTS
-    from fuzz.kit import main_of
+    from tests.harness.forked import main_of
 
     fault, *sys.argv = sys.argv[1:]
     FAULTS[fault].plant()

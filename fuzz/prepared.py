@@ -12,8 +12,9 @@ from functools import cache, wraps
 from pathlib import Path
 from typing import Final
 
-from fuzz.kit import OURS, QUICK, Client, Member
 from kvorum.common.pb import etcdserverpb as pb
+from tests.harness.member import OURS, QUICK, Member
+from tests.harness.rpc import Client
 
 TOGETHER: Final = 120
 """Puts in a transaction. It may have 128."""

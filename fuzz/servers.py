@@ -11,9 +11,11 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from fuzz import honest
-from fuzz.kit import QUICK, Client, Member, free_port
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.testing.processes import Life, Template
+from tests.harness.member import QUICK, Member
+from tests.harness.ports import free_port
+from tests.harness.rpc import Client
 
 ETCD_FLAGS: Final = ("--bcrypt-cost=4", "--unsafe-no-fsync", "--log-level=error", *QUICK)
 SETTINGS: Final = {

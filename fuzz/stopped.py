@@ -10,10 +10,13 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from fuzz.case import Case, Wrong
-from fuzz.kit import OURS, QUICK, Client, Member, MemberExited, run_tool, wait_for
 from fuzz.prepared import member_in, once
 from fuzz.world import Means
 from kvorum.common.pb import etcdserverpb as pb
+from tests.harness.forked import run_tool
+from tests.harness.member import OURS, QUICK, Member, MemberExited
+from tests.harness.rpc import Client
+from tests.harness.wait import wait_for
 
 PUT: Final = "/etcdserverpb.KV/Put"
 RANGE: Final = "/etcdserverpb.KV/Range"

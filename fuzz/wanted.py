@@ -79,8 +79,9 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from fuzz.kit import MALFORMED, Answer, is_malformed, is_same
 from kvorum.common import errors
+from tests.integration.member.api.gateway.recorded import MALFORMED, Answer, is_malformed
+from tests.integration.member.api.gateway.test_like_etcd import is_same
 
 Outcome = tuple[str, str, str]
 

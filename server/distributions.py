@@ -19,7 +19,7 @@ CLIENT: Final = {
     "client": "*",
     "integrations": "*",
     "recipes": "*",
-    # What the client imports. tests/house/test_distributions.py checks that nothing is missing.
+    # What the client imports. tests/conventions/test_distributions.py checks this list.
     "common": "__init__ directories errors gotext keyranges memberdir types",
     "common/bolt": "*",
     "common/h2": "__init__ client/* core/*",

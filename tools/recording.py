@@ -1,8 +1,8 @@
 """``make recording``: the way from etcd to Kvorum and back, as a recorded terminal session.
 
 A shell is given the commands of `STORY`, each when the one before has ended. What they print, and
-how long they take, is as it was; only the typing is made up. tests/pages records it anew each time,
-so that the session in the README is one that anybody can have.
+how long they take, is as it was; only the typing is made up. tests/e2e/docs records it anew each
+time, so that the session in the README is one that anybody can have.
 
 It becomes a file for asciinema (docs.asciinema.org/manual/asciicast/v2), and a picture that moves.
 """

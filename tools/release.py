@@ -141,12 +141,13 @@ def client() -> None:
     """Test the client against a real etcd, with only the client's wheel installed."""
     python = with_pytest("portable", CLIENT)
     with etcd() as endpoint:
-        run(python, "-m", "pytest", "tests/portable", ETCDCTL_ENDPOINTS=endpoint)
+        run(python, "-m", "pytest", "tests/e2e/portable", ETCDCTL_ENDPOINTS=endpoint)
 
 
 def macos() -> None:
     """Test the pure server wheel on macOS. On Linux, the tests simulate macOS."""
-    run(with_pytest("macos", CLIENT, SERVER), "-m", "pytest", "--noconftest", "tests/macos")
+    options = ("--noconftest", "--override-ini=addopts=--import-mode=importlib")
+    run(with_pytest("macos", CLIENT, SERVER), "-m", "pytest", *options, "tests/e2e/macos")
 
 
 def upgrade() -> None:
@@ -160,7 +161,7 @@ def upgrade() -> None:
     build_pure(folder / "sources", folder / "dist")
     options = ("-s", "--upgrade-wheels", folder / "dist", DIST)
     python = for_tests("upgrade") / "bin" / "python"
-    run(python, "-m", "pytest", "tests/interop/test_upgrade.py", *options)
+    run(python, "-m", "pytest", "tests/e2e/upgrade/test_upgrade.py", *options, KVORUM_PLAIN="")
 
 
 def suite() -> None:
@@ -373,7 +374,7 @@ def etcd() -> Iterator[str]:
     folder = empty(WORK / "etcd")
     program = os.environ.get("KVORUM_ETCD37") or folder / "etcd.exe"  # the suffix is for Windows
     if not Path(program).exists():
-        run("go", "build", "-C", ROOT / "interop" / "etcd37", "-trimpath", "-o", program, ".")
+        run("go", "build", "-C", ROOT / "tests/interop/etcd37", "-trimpath", "-o", program, ".")
     with socket.create_server(("127.0.0.1", 0)) as probe:
         endpoint = f"127.0.0.1:{probe.getsockname()[1]}"
     urls = (f"--{kind}-client-urls=http://{endpoint}" for kind in ("listen", "advertise"))

@@ -106,7 +106,7 @@ jobs:
       - &go
         uses: actions/setup-go@v6
         with:
-          go-version-file: interop/etcd37/go.mod
+          go-version-file: tests/interop/etcd37/go.mod
           cache: false # other workflows could have written to a cache
       - *all
       - run: git config --global --add safe.directory "$PWD" # it belongs to the runner's user
@@ -141,7 +141,7 @@ jobs:
       - *checkout
       - *go
       - *pure
-      - run: CGO_ENABLED=0 go build -C interop/etcd37 -o "$PWD/build/etcd" .
+      - run: CGO_ENABLED=0 go build -C tests/interop/etcd37 -o "$PWD/build/etcd" .
       - run: >-
           docker run --rm --volume "$PWD:/kvorum" --workdir /kvorum
           --env KVORUM_ETCD37=/kvorum/build/etcd python:3-alpine

@@ -13,9 +13,9 @@ from fuzz.doors.grpc import Call
 from fuzz.doors.methods import dear
 from fuzz.filled import Filled
 from fuzz.interesting import BURSTS, NUMBER
-from fuzz.kit import USERS
 from fuzz.servers import Server
 from kvorum.member.api.methods import MethodKind
+from tests.e2e.auth.cases import USERS
 
 MOST: Final = 48 << 20
 """Bytes of a burst."""

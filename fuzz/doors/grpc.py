@@ -12,12 +12,14 @@ from fuzz import trees, wire
 from fuzz.chance import Chance
 from fuzz.doors.methods import method
 from fuzz.guarded import Guarded
-from fuzz.kit import USERS, Reply, outcome
 from fuzz.pair import Pair
 from fuzz.servers import Server
 from fuzz.show import literal
 from fuzz.wanted import Outcome, grpc_alike
 from kvorum.member.api.methods import METHODS, MethodKind
+from tests.e2e.auth.cases import USERS
+from tests.e2e.auth.pair import outcome
+from tests.harness.rpc import Reply
 
 QUIET: Final = 0.2
 """Seconds after which a stream is not expected to say anything."""

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from fuzz.chance import Chance
-from fuzz.kit import Client
 from fuzz.prepared import TOGETHER, puts
 from fuzz.stopped import Stopped
+from tests.harness.rpc import Client
 
 TXN: Final = "/etcdserverpb.KV/Txn"
 KEYS: Final = (0, 1_000, 45_000)

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final
 
-from fuzz.kit import answer_of, is_malformed
 from fuzz.servers import Server
 from fuzz.show import literal
 from fuzz.wanted import http_alike
+from tests.integration.member.api.gateway.recorded import answer_of, is_malformed
 
 PATIENCE: Final = 5.0
 """Seconds for an answer to begin."""

@@ -13,11 +13,11 @@ from fuzz import trees, wire
 from fuzz.case import Case, Wrong
 from fuzz.chance import Chance
 from fuzz.doors.grpc import Call
-from fuzz.kit import run_tool
 from fuzz.servers import Kvorum
 from fuzz.stopped import End, judged
 from fuzz.world import Means
 from kvorum.member.api.methods import METHODS
+from tests.harness.forked import run_tool
 
 WRITES: Final = tuple(
     METHODS[f"/etcdserverpb.{name}"]

@@ -9,12 +9,12 @@ from typing import Any, Final
 from fuzz import text, trees
 from fuzz.chance import Chance
 from fuzz.doors.exchange import QUIET, exchange
-from fuzz.kit import same_part
 from fuzz.pair import Pair
 from fuzz.servers import Server
 from fuzz.show import literal
 from fuzz.wanted import messages_alike
 from kvorum.member.api.methods import METHODS, MethodKind
+from tests.integration.member.api.gateway.recorded import same_part
 
 STREAMS: Final = tuple(
     rpc for rpc in METHODS.values() if rpc.gateway and rpc.kind is not MethodKind.UNARY

@@ -13,10 +13,10 @@ from typing import Any
 
 import grpc
 from google.protobuf.json_format import MessageToDict
-from support.rpc import CALL_SECONDS, WATCH_PATH, Client, Reply
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.api.methods import METHODS
+from tests.harness.rpc import CALL_SECONDS, WATCH_PATH, Client, Reply
 
 
 class Flaw(Enum):

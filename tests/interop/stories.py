@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from interop.ctl import Run, run
+from tests.harness.ctl import Run, run
 
 _SIZE = r"\b\d+(\.\d+)? [kMG]?B\b"
 _FORMS = ("simple", "json", "fields", "table")

@@ -12,10 +12,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from support.binaries import Binaries, etcd_version
-from support.member import Member, MemberFactory, start_all
-from support.need import need
-from support.rpc import (
+
+from kvorum.common.pb import etcdserverpb as pb
+from tests.harness.binaries import Binaries, etcd_version
+from tests.harness.member import Member, MemberFactory, start_all
+from tests.harness.need import need
+from tests.harness.rpc import (
     DELETE_RANGE,
     KEEP_ALIVE_PATH,
     LEASE_GRANT,
@@ -25,9 +27,7 @@ from support.rpc import (
     Client,
     Reply,
 )
-from support.wait import wait_for
-
-from kvorum.common.pb import etcdserverpb as pb
+from tests.harness.wait import wait_for
 
 _GRPC = ["-H", "content-type: application/grpc", "-H", "te: trailers"]
 
@@ -230,8 +230,8 @@ def test_check_perf_passes_as_on_etcd(
     servers: Servers, reference: Binaries, pytestconfig: pytest.Config
 ) -> None:
     """One minute of etcdctl's own small load, on each server."""
-    if not pytestconfig.getoption("interop_long"):
-        pytest.skip("takes two minutes: --interop-long")
+    if not pytestconfig.getoption("long"):
+        pytest.skip("takes two minutes: --long")
     results = [_perf(reference.etcdctl, member) for member in servers[:2]]
     assert results[1] == results[0]
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from interop.cluster_ctl import ClusterPair, ClusterSide
-from interop.ctl import run
-from interop.stories import SAME_MEMBER, STATUS_NUMBERS
-from support.binaries import Binaries
-from support.member import MemberFactory
-from support.wait import wait_for
+
+from tests.harness.binaries import Binaries
+from tests.harness.cluster_ctl import ClusterPair, ClusterSide
+from tests.harness.ctl import run
+from tests.harness.member import MemberFactory
+from tests.harness.wait import wait_for
+from tests.interop.stories import SAME_MEMBER, STATUS_NUMBERS
 
 _RETRIES = (r"(^\{.*\n)*",)
 """What a learner refuses was, up to 3.5, refused with a code upon which etcdctl tries again."""

@@ -7,13 +7,14 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from interop.cluster_ctl import ClusterPair, ClusterSide
-from interop.ctl import Run, run
-from interop.stories import AUTH
-from support.binaries import Binaries
-from support.certificates import Authority
-from support.member import Member, MemberFactory
-from users.pair import FLAGS, tls_flags
+
+from tests.e2e.auth.pair import FLAGS, tls_flags
+from tests.harness.binaries import Binaries
+from tests.harness.certificates import Authority
+from tests.harness.cluster_ctl import ClusterPair, ClusterSide
+from tests.harness.ctl import Run, run
+from tests.harness.member import Member, MemberFactory
+from tests.interop.stories import AUTH
 
 
 class CertifiedSide(ClusterSide):

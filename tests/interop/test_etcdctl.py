@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 from _pytest.mark import ParameterSet
-from interop.ctl import Run, Side
-from interop.stories import STORIES, TO_COME
-from support.binaries import Binaries
-from support.member import MemberFactory
-from support.rpc import ALARM, PUT, Client
 
 from kvorum.common.pb import etcdserverpb as pb
+from tests.harness.binaries import Binaries
+from tests.harness.ctl import Run, Side
+from tests.harness.member import MemberFactory
+from tests.harness.rpc import ALARM, PUT, Client
+from tests.interop.stories import STORIES, TO_COME
 
 
 class Pair:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from interop.cluster_ctl import ClusterSide
-from support.binaries import Binaries
-from support.member import MemberFactory
-from support.rpc import PUT, TXN, Client
-from support.wait import wait_for
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb.wire import delimited
+from tests.harness.binaries import Binaries
+from tests.harness.cluster_ctl import ClusterSide
+from tests.harness.member import MemberFactory
+from tests.harness.rpc import PUT, TXN, Client
+from tests.harness.wait import wait_for
 
 GROUPS = b"\x7b" * 200 + b"\x7c" * 200
 LONG_TAG = b"\xf8" + b"\x80" * 8 + b"\0\1"

@@ -8,11 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from support.member import Member, MemberFactory, start_cluster
-from support.rpc import DELETE_RANGE, HASH_KV, PUT, RANGE, TXN, Client, RpcFailed
-from support.wait import wait_for
-
 from kvorum.member.api.rpc.large_deletes import PACED_KEYS
+from tests.harness.member import Member, MemberFactory, start_cluster
+from tests.harness.rpc import DELETE_RANGE, HASH_KV, PUT, RANGE, TXN, Client, RpcFailed
+from tests.harness.wait import wait_for
 
 BATCH = 1000
 
@@ -24,9 +23,9 @@ def history_hash(member: Member) -> tuple[int, int]:
 
 
 def test_large_deletes_beside_etcd_and_killed_halfway(
-    members: MemberFactory, kvorum: Path, new_etcd: Path, chaos_seed: int
+    members: MemberFactory, kvorum: Path, new_etcd: Path, seed: int
 ) -> None:
-    rng = random.Random(chaos_seed)
+    rng = random.Random(seed)
     cluster = [members(kvorum, name="a"), members(kvorum, name="b"), members(new_etcd, name="c")]
     start_cluster(cluster, f"--max-txn-ops={BATCH}", "--election-timeout=3000")
     a, b, etcd = cluster

@@ -13,15 +13,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from interop.cluster_ctl import ClusterSide
-from support.binaries import Binaries
-from support.member import MemberFactory
-from support.rpc import LEASE_GRANT, LEASE_REVOKE, RANGE, Client, Reply, Rpc, RpcFailed
-from support.wait import wait_for
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import v3electionpb as electionpb
 from kvorum.common.pb import v3lockpb as lockpb
+from tests.harness.binaries import Binaries
+from tests.harness.cluster_ctl import ClusterSide
+from tests.harness.member import MemberFactory
+from tests.harness.rpc import LEASE_GRANT, LEASE_REVOKE, RANGE, Client, Reply, Rpc, RpcFailed
+from tests.harness.wait import wait_for
 
 CLIENTS = 10
 ROUNDS = 3

@@ -10,16 +10,17 @@ from typing import Any
 
 import pytest
 import uvloop
-from chaos.cluster import ELECTION, Cluster, Settings
-from chaos.cutting import cut_log
-from chaos.etcd37 import etcd37, has_go
-from chaos.members import ChaosMember
-from chaos.nemesis import NETWORK, PROCESSES, Nemesis
-from chaos.network import Network
-from chaos.replacing import caught_up, lead, replace, take_over
-from chaos.run import Report, Run
-from support.binaries import Binaries, etcd_version
-from support.need import allow, need
+
+from tests.e2e.chaos.cluster import ELECTION, Cluster, Settings
+from tests.e2e.chaos.cutting import cut_log
+from tests.e2e.chaos.members import ChaosMember
+from tests.e2e.chaos.nemesis import NETWORK, PROCESSES, Nemesis
+from tests.e2e.chaos.replacing import caught_up, lead, replace, take_over
+from tests.e2e.chaos.run import Report, Run
+from tests.harness.binaries import Binaries, etcd_version
+from tests.harness.etcd37 import etcd37, has_go
+from tests.harness.need import allow, need
+from tests.harness.network import Network
 
 SETTINGS = Settings(snapshot_count=200, catch_up=50)
 SECONDS = 12.0
@@ -38,8 +39,8 @@ def etcd(request: pytest.FixtureRequest) -> Path:
     if request.param == "3.5":
         reference: Binaries = request.getfixturevalue("reference")
         return reference.etcd
-    if not request.config.getoption("interop_long"):
-        pytest.skip("3.5 will do: --interop-long tries 3.7 as well")
+    if not request.config.getoption("long"):
+        pytest.skip("3.5 will do: --long tries 3.7 as well")
     allow(has_go(), "no Go toolchain to build etcd 3.7 with")
     path, why = etcd37()
     need(path is not None, why)
@@ -48,11 +49,9 @@ def etcd(request: pytest.FixtureRequest) -> Path:
 
 
 @pytest.fixture
-def tell(
-    tmp_path: Path, network: Network, chaos_seed: int
-) -> Callable[[dict[str, Path], Story], None]:
+def tell(tmp_path: Path, network: Network, seed: int) -> Callable[[dict[str, Path], Story], None]:
     """Run a story on a cluster of these programs."""
-    print(f"--chaos-seed {chaos_seed}")
+    print(f"--seed {seed}")
     network.hurry_tcp()
 
     async def told(binaries: dict[str, Path], story: Story) -> None:
@@ -61,7 +60,7 @@ def tell(
             await cluster.start()
             # What etcd 3.5.1 leaves of a compaction is not what later ones leave.
             compacts = all(etcd_version(path) > (3, 5) for path in binaries.values())
-            run = Run(cluster, chaos_seed, clients=6, compacts=compacts, may_take=RETURN)
+            run = Run(cluster, seed, clients=6, compacts=compacts, may_take=RETURN)
             await story(cluster, run)
         finally:
             await cluster.close()
@@ -84,7 +83,7 @@ def test_disturbed(
     kvorum: Path,
     etcd: Path,
     ours: int,
-    chaos_seed: int,
+    seed: int,
     pytestconfig: pytest.Config,
 ) -> None:
     """Etcd 3.5.1 is stopped, never killed: up to 3.5.2 a crash under load makes it skip entries,
@@ -98,7 +97,7 @@ def test_disturbed(
     seconds = given / 4 if given else SECONDS  # there are four of these
 
     async def story(cluster: Cluster, run: Run) -> None:
-        nemesis = Nemesis(cluster, Random(chaos_seed), kinds, may_kill=_may_kill)
+        nemesis = Nemesis(cluster, Random(seed), kinds, may_kill=_may_kill)
         judge(await run.disturbed(nemesis, seconds), *nemesis.story)
 
     binaries = {name: kvorum if n < ours else etcd for n, name in enumerate("abc")}

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import grpc
 import pytest
-from interop.cluster_ctl import ClusterSide
-from interop.ctl import Run, run
-from support.binaries import Binaries
-from support.member import Member, MemberFactory
-from support.wait import wait_for
 
 from kvorum.common.pb import insightpb as pb
+from tests.harness.binaries import Binaries
+from tests.harness.cluster_ctl import ClusterSide
+from tests.harness.ctl import Run, run
+from tests.harness.member import Member, MemberFactory
+from tests.harness.wait import wait_for
 
 
 @pytest.fixture

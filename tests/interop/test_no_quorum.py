@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.member import Member, MemberFactory, start_cluster
-from support.rpc import STATUS, Client
-from support.wait import wait_for
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.api.methods import METHODS, MethodKind
+from tests.harness.member import Member, MemberFactory, start_cluster
+from tests.harness.rpc import STATUS, Client
+from tests.harness.wait import wait_for
 
 # On a busy machine, passwords that are slow to hash would reach the client's time limit first.
 FLAGS = ("--heartbeat-interval=50", "--bcrypt-cost=4")

@@ -9,17 +9,17 @@ from pathlib import Path
 
 import pytest
 import uvloop
-from chaos.cluster import Cluster, Settings
-from chaos.cutting import IDLE, cut_log
-from chaos.members import ChaosMember
-from chaos.serving import RESENDS_BEFORE
-from chaos.watchers import ASKED_FOR
-from support.binaries import Binaries, etcd_release
-from support.wait import wait_for
 
 from kvorum.common.h2.client.calls import StreamCall
 from kvorum.common.pb import etcdserverpb as pb
 from sim import words
+from tests.e2e.chaos.cluster import Cluster, Settings
+from tests.e2e.chaos.cutting import IDLE, cut_log
+from tests.e2e.chaos.members import ChaosMember
+from tests.e2e.chaos.serving import RESENDS_BEFORE
+from tests.e2e.chaos.watchers import ASKED_FOR
+from tests.harness.binaries import Binaries, etcd_release
+from tests.harness.wait import wait_for
 
 WINDOW = 600
 """More messages than a leader sends without an answer; etcd's limit is 512."""

@@ -6,11 +6,12 @@ import os
 import subprocess
 from pathlib import Path
 
-from support.cached import environment
-from support.member import MemberFactory
-from support.need import need
+from tests.harness.cached import environment
+from tests.harness.member import MemberFactory
+from tests.harness.need import need
+from tests.harness.project import ROOT
 
-REQUIREMENTS = Path(__file__).parents[2] / "interop" / "openstack.txt"
+REQUIREMENTS = ROOT / "tests/interop/requirements/openstack.txt"
 OF_ETCD = r"test_coordination|test_partitioner\.TestPartitioner|test_etcd3gw"
 """Those of tooz's tests that are for the chosen driver."""
 SUITES = {  # with what they say at the end: tooz's driver cannot do all that its others can

@@ -16,15 +16,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from interop.cluster_ctl import ClusterSide
-from support.binaries import Binaries
-from support.cached import environment
-from support.member import MemberFactory
-from support.need import need
-from support.ports import free_port
-from support.wait import wait_for
 
-REQUIREMENTS = Path(__file__).parents[2] / "interop" / "patroni.txt"
+from tests.harness.binaries import Binaries
+from tests.harness.cached import environment
+from tests.harness.cluster_ctl import ClusterSide
+from tests.harness.member import MemberFactory
+from tests.harness.need import need
+from tests.harness.ports import free_port
+from tests.harness.project import ROOT
+from tests.harness.wait import wait_for
+
+REQUIREMENTS = ROOT / "tests/interop/requirements/patroni.txt"
 LEASE_SECONDS = 20
 """After which a primary that says nothing has lost its office: the least that Patroni takes."""
 NO_CONNECTION = 2

@@ -16,11 +16,20 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from differential.generator import Generator
-from differential.runner import Runner
-from differential.steps import Kind, Step
-from differential.target import Target
-from interop.proxy_stories import (
+
+from kvorum.common.pb import etcdserverpb as pb
+from kvorum.proxy.messages import parts
+from tests.harness.binaries import Binaries
+from tests.harness.member import QUICK, Member, MemberFactory, start_all
+from tests.harness.need import allow
+from tests.harness.rpc import HASH_KV, MEMBER_LIST, PUT, RANGE, TXN, Client, Reply
+from tests.harness.seeds import session_seed
+from tests.harness.wait import wait_for
+from tests.interop.differential.generator import Generator
+from tests.interop.differential.runner import Runner
+from tests.interop.differential.steps import Kind, Step
+from tests.interop.differential.target import Target
+from tests.interop.proxy_stories import (
     RPCS,
     STORIES,
     Flaw,
@@ -28,15 +37,6 @@ from interop.proxy_stories import (
     enable_authentication,
     without_last_header,
 )
-from support.binaries import Binaries
-from support.member import QUICK, Member, MemberFactory, start_all
-from support.need import allow
-from support.rpc import HASH_KV, MEMBER_LIST, PUT, RANGE, TXN, Client, Reply
-from support.seeds import fresh_seed
-from support.wait import wait_for
-
-from kvorum.common.pb import etcdserverpb as pb
-from kvorum.proxy.messages import parts
 
 MEMBER_FLAGS = [*QUICK, "--bcrypt-cost=4", "--unsafe-no-fsync", "--log-level=error"]
 NAMESPACES = pytest.mark.parametrize("namespace", ["", "tenant/"], ids=["plain", "namespace"])
@@ -158,10 +158,10 @@ def test_random_requests_get_the_same_answers(
     stage: Stage, namespace: str, pytestconfig: pytest.Config
 ) -> None:
     """Writes change the revision, so each way needs a member of its own to keep them equal."""
-    allow(bool(namespace) or pytestconfig.getoption("interop_long"), "needs --interop-long")
-    seed = pytestconfig.getoption("diff_seed") or fresh_seed()
+    allow(bool(namespace) or pytestconfig.getoption("long"), "needs --long")
+    seed = session_seed()
     steps = pytestconfig.getoption("diff_steps") or 250
-    print(f"--diff-seed {seed} --diff-steps {steps}")
+    print(f"--seed {seed} --diff-steps {steps}")
     member, *others = stage.members(3)
     pair = stage.proxies("grpc-proxy", f"--namespace={namespace}", members=others)
     outcomes: Counter[Flaw | None] = Counter()

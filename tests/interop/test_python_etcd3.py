@@ -12,11 +12,12 @@ from typing import Final
 from xml.etree import ElementTree
 
 import pytest
-from support.binaries import Binaries
-from support.cached import alone_in, environment
-from support.member import Member, MemberFactory, start_cluster
-from support.need import allow, need
-from support.project import ROOT
+
+from tests.harness.binaries import Binaries
+from tests.harness.cached import alone_in, environment
+from tests.harness.member import Member, MemberFactory, start_cluster
+from tests.harness.need import allow, need
+from tests.harness.project import ROOT
 
 RELEASE: Final = "etcd3-0.12.0"
 SHA256: Final = "89a704cb389bf0a010a1fa050ce19342d23bf6371ebda1c21cfe8ff3ed488726"
@@ -56,8 +57,8 @@ settings.load_profile("few")
 @pytest.fixture(scope="module")
 def python(pytestconfig: pytest.Config) -> Path:
     """A Python with the packages that the suite imports, but without python-etcd3."""
-    allow(bool(pytestconfig.getoption("interop_long")), "takes two minutes: use --interop-long")
-    programs, why = environment(ROOT / "interop" / "python-etcd3.txt")
+    allow(bool(pytestconfig.getoption("long")), "takes two minutes: use --long")
+    programs, why = environment(ROOT / "tests/interop/requirements/python-etcd3.txt")
     need(programs is not None, why)
     assert programs is not None
     return programs / "python"

@@ -9,13 +9,13 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from support.cached import environment
-from support.member import Member, MemberFactory
-from support.need import need
 
 import kvorum
+from tests.harness.cached import environment
+from tests.harness.member import Member, MemberFactory
+from tests.harness.need import need
+from tests.harness.project import ROOT
 
-ROOT = Path(__file__).parents[2]
 LOCKED = (ROOT / "requirements.lock").read_text().splitlines()
 PROTOBUF = {  # one of each major version, with an aetcd whose generated modules it takes
     "4.21.12": "1.0.0a4",

@@ -12,10 +12,13 @@ from typing import Any
 
 import google_crc32c
 import pytest
-from support.binaries import Binaries
-from support.embedded import op
-from support.member import Member, MemberFactory
-from support.rpc import (
+
+from kvorum.common.bolt.reader import BoltFile
+from kvorum.common.pb import etcdserverpb as pb
+from tests.harness.binaries import Binaries
+from tests.harness.embedded import op
+from tests.harness.member import Member, MemberFactory
+from tests.harness.rpc import (
     COMPACT,
     DELETE_RANGE,
     HASH_KV,
@@ -29,9 +32,6 @@ from support.rpc import (
     Client,
     Rpc,
 )
-
-from kvorum.common.bolt.reader import BoltFile
-from kvorum.common.pb import etcdserverpb as pb
 
 MEMBER_ADD = Rpc("/etcdserverpb.Cluster/MemberAdd", pb.MemberAddRequest, pb.MemberAddResponse)
 ALL = {"key": b"\0", "range_end": b"\0"}

@@ -13,9 +13,12 @@ from typing import Any, NamedTuple
 
 import grpc
 import pytest
-from support.embedded import op
-from support.member import Member, MemberFactory
-from support.rpc import (
+
+from kvorum import AsyncClient, Client, Lost
+from kvorum.common.pb import etcdserverpb as pb
+from tests.harness.embedded import op
+from tests.harness.member import Member, MemberFactory
+from tests.harness.rpc import (
     COMPACT,
     DELETE_RANGE,
     LEASE_GRANT,
@@ -25,10 +28,7 @@ from support.rpc import (
     TXN,
     Rpc,
 )
-from support.wait import wait_for
-
-from kvorum import AsyncClient, Client, Lost
-from kvorum.common.pb import etcdserverpb as pb
+from tests.harness.wait import wait_for
 
 collector = pytest.importorskip(
     "opentelemetry.proto.collector.trace.v1.trace_service_pb2", reason="the extra is not installed"

@@ -46,7 +46,7 @@ class Labelled(IntEnum):
 
 
 # Go has no namespaces for constants, so etcd's names begin with their type. Operators search logs
-# for these names, and the recorded runs of etcd's raft (tests/raft) contain them.
+# for these names, and the recorded runs of etcd's raft (tests/unit/member/raft) contain them.
 _PREFIX: Final = {
     "EntryType": "Entry",
     "MsgType": "Msg",

@@ -3,7 +3,7 @@
 Nearly all requests are unary calls that arrive as one HEADERS frame and one DATA frame. These use
 the *short path*: a single loop does the same for them as ``Endpoint`` does for any frame, but
 faster. All other frames are handled by the general path in ``Endpoint``. For the peer, both paths
-are equivalent, which tests/h2/test_chunks.py verifies.
+are equivalent, which tests/integration/common/h2/test_chunks.py verifies.
 """
 
 from __future__ import annotations

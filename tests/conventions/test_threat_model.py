@@ -1,0 +1,17 @@
+"""The threat model's claims refer to tests that exist."""
+
+from __future__ import annotations
+
+import re
+
+from tests.harness.project import ROOT
+
+
+def test_every_claim_names_an_existing_test() -> None:
+    page = (ROOT / "docs" / "threat-model.md").read_text()
+    rows = re.findall(r"^\| (?!cannot |--- ).*", page, re.MULTILINE)
+    assert rows
+    for row in rows:
+        named = re.search(r"`(\S+\.py)::(test_\w+)` \|$", row)
+        assert named, row
+        assert f"def {named[2]}(" in (ROOT / "tests" / named[1]).read_text(), row

@@ -1,0 +1,168 @@
+"""Made-up answers for the pages Keys, Users and Leases: those of their drawings."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode
+from typing import Any
+
+from tests.e2e.ui.answers import GIB, HELD, MIB, Json, at, key
+
+KIB = 1 << 10
+NOW_REVISION = "48120999"
+
+_FOLDERS: dict[str, tuple[int, float, int, float]] = {
+    "/app/": (812_044, 1.9 * GIB, 71, 41 * MIB),
+    "/locks/": (17, 2.4 * KIB, 99, 0),
+    "/prod/": (9_120, 310 * MIB, 12, 3 * MIB),
+    "/registry/": (88_412, 1.5 * GIB, 55, 24 * MIB),
+    "/stats/": (294_718, 820 * MIB, 93, 11 * MIB),
+    "/app/config/": (214, 33 * KIB, 8, 0),
+    "/app/jobs/": (424, 2.1 * MIB, 64, 40 * KIB),
+    "/app/sessions/": (811_406, 1.9 * GIB, 71, 41 * MIB),
+    "/app/config/regions/": (211, 26 * KIB, 4, 0),
+    "/prod/flags/": (112, 40 * KIB, 31, 0),
+    "/prod/hosts/": (8_806, 309 * MIB, 12, 3 * MIB),
+    "/prod/settings/": (202, 920 * KIB, 44, 0),
+    "/registry/configmaps/": (2_208, 61 * MIB, 20, MIB),
+    "/registry/deployments/": (1_904, 44 * MIB, 83, 0),
+    "/registry/events/": (70_116, 1.2 * GIB, 58, 22 * MIB),
+    "/registry/leases/": (312, 3.8 * MIB, 97, 0),
+    "/registry/pods/": (6_033, 140 * MIB, 66, MIB),
+    "/registry/secrets/": (4_110, 18 * MIB, 9, 0),
+    "/registry/services/": (3_729, 12 * MIB, 7, 0),
+}
+_KEYS = {
+    "/app/config/database.json": (1229, 14),
+    "/app/config/features.yaml": (4915, 31),
+    "/app/config/limits.yaml": (610, 2),
+    "/app/config/regions/eu-central.json": (122, 1),
+    "/app/config/regions/eu-north.json": (124, 1),
+    "/app/config/regions/eu-west.json": (121, 3),
+}
+
+
+def _folder(name: str) -> Json:
+    keys, whole, part, growth = _FOLDERS[name]
+    history = int(whole * part / 100)
+    sizes = {"keys": str(keys), "live": str(int(whole) - history), "history": str(history)}
+    hours = [growth / 24 * (0.8 + hour / 30) for hour in range(7)] if growth > 10 * MIB else []
+    size = sizes | {"growth": growth, "growth_history": hours}
+    return {"name": key(name), "keys": str(keys), "size": size}
+
+
+def _leaf(name: str) -> Json:
+    size, version = _KEYS[name]
+    found = {"name": key(name), "is_key": True, "keys": "1"}
+    return found | {"value_size": str(size), "version": str(version)}
+
+
+def tree(request: Json) -> Json:
+    """The next level, as a member would find it."""
+    prefix = b64decode(request.get("prefix", "")).decode()
+    below = {name for name in (*_FOLDERS, *_KEYS) if name.startswith(prefix) and name != prefix}
+    depth = prefix.count("/") + (not prefix)
+    names = sorted(n for n in below if n.removesuffix("/").count("/") == depth)
+    nodes = [_folder(name) if name in _FOLDERS else _leaf(name) for name in names]
+    all_keys = sum(int(node["keys"]) for node in nodes)
+    if prefix in _FOLDERS:
+        all_keys = _FOLDERS[prefix][0]
+    more = prefix == "/app/config/regions/"
+    return {"nodes": nodes, "keys": str(all_keys), "more": more}
+
+
+def _value(**pool: Any) -> str:
+    return json.dumps(
+        {
+            "host": "db.prod.internal",
+            "port": 5432,
+            "name": "app",
+            "pool": pool,
+            "tls": {"mode": "verify-full", "ca": "/etc/ssl/db-ca.pem"},
+            "replicas": ["db-r1.prod.internal", "db-r2.prod.internal"],
+            "log": {"slow": "200ms", "level": "info"},
+        },
+        indent=2,
+    )
+
+
+_WRITTEN = [
+    (14, at("10:04"), "deploy", _value(min=4, max=40, wait="5s", recycle="30m")),
+    (13, at("16:20", 18), "deploy", _value(min=4, max=20)),
+    (12, at("09:02", 18), "ops", _value(min=4, max=10)),
+    (11, at("11:47", 11), "deploy", _value(min=2, max=10)),
+    (10, at("08:15", 2), "deploy", _value(min=2, max=8)),
+]
+
+
+def versions(request: Json) -> Json:
+    name = b64decode(request["key"]).decode()
+    if name != "/app/config/database.json":
+        return {"header": {"revision": NOW_REVISION}}
+    found = []
+    for number, time, user, value in _WRITTEN:
+        revision = str(48_120_331 - 1000 * (14 - number))
+        kv = {
+            "key": request["key"],
+            "value": key(value),
+            "version": str(number),
+            "create_revision": "41000000",
+            "mod_revision": revision,
+        }
+        writer = {"revision": revision, "time": time, "user": user, "address": "10.0.1.20"}
+        found.append({"kv": kv, "value_size": str(len(value)), "writer": writer})
+    return {"header": {"revision": NOW_REVISION}, "versions": found}
+
+
+def _right(user: str, reads: str, writes: str, role: str, **more: Any) -> Json:
+    return {"user": user, "reads": reads, "writes": writes, "roles": [role], **more}
+
+
+RIGHTS: Json = {
+    "rights": [
+        _right("deploy", "ALL", "ALL", "prod-write", last_seen=at("10:52")),
+        _right("ops", "ALL", "ALL", "root", last_seen=at("10:22")),
+        _right("mara", "ALL", "NOTHING", "prod-read", last_seen=at("17:02", 18)),
+        _right("app", "PART", "NOTHING", "flags-read", reads_below=[key("/prod/flags/")]),
+    ],
+    "users": "9",
+}
+
+
+def _waiter(name: str, lease: int, user: str, address: str, time: str, left: int) -> Json:
+    writer = {"user": user, "address": address, "time": at(time), "revision": "48120000"}
+    place = {"key": key(f"{name}/{lease:x}"), "lease": str(lease), "left": str(left)}
+    return place | {"writer": writer}
+
+
+LOCKS = [
+    {
+        "name": key("/locks/deploy"),
+        "holder": _waiter("/locks/deploy", 1, "deploy", "10.0.1.20", "10:06", 845),
+        "waiting": [
+            _waiter("/locks/deploy", 4, "mara", "10.0.1.21", "10:13", 600),
+            _waiter("/locks/deploy", 2, "ops", "10.0.1.22", "10:20", 600),
+        ],
+    },
+    {
+        "name": key("/locks/migrate"),
+        "holder": _waiter("/locks/migrate", 3, "app", "10.0.3.4", "10:21", 40),
+        "waiting": [_waiter("/locks/migrate", 5, "app", "10.0.3.5", "10:21", 40)],
+    },
+]
+
+
+def held(request: Json) -> Json:
+    if not request.get("ending"):
+        return HELD | {"locks": LOCKS}
+    return {"leases": [lease for lease in HELD["leases"] if not lease.get("kept_alive")]}
+
+
+ANSWERS: Json = {
+    "insight/tree": tree,
+    "insight/versions": versions,
+    "insight/rights": RIGHTS,
+    "insight/held": held,
+    "auth/status": {"enabled": True, "authRevision": "12"},
+    "kv/range": {"header": {"revision": NOW_REVISION}},
+}

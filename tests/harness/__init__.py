@@ -1,0 +1,1 @@
+"""Servers, clients and helpers that the tests share with `fuzz` and `bench`."""

@@ -1,0 +1,150 @@
+"""A member inside the test's own process, on the test's own event loop, and a client of it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from kvorum.common.config import ServerConfig, make_config, parse_urls
+from kvorum.common.errors import Code, EtcdError
+from kvorum.common.h2.client.calls import StreamCall
+from kvorum.common.h2.core import RpcError
+from kvorum.common.pb import etcdserverpb as pb
+from kvorum.embed import Member
+from tests.harness.channels import Channel
+from tests.harness.loops import story as story  # for those who use the rest
+from tests.harness.loops import until
+from tests.harness.ports import free_port
+from tests.harness.rpc import PUT, Rpc
+
+CALL_SECONDS = 60.0
+
+
+def config_of(folder: Path, **settings: Any) -> ServerConfig:
+    """Settings of a member with a port of its own, and without waiting for the disk."""
+    client, peer = (parse_urls(f"http://127.0.0.1:{free_port()}") for _ in range(2))
+    defaults: dict[str, Any] = {
+        "data_dir": str(folder / "data"),
+        "name": "m",
+        "listen_client_urls": client,
+        "advertise_client_urls": settings.get("listen_client_urls", client),
+        "listen_peer_urls": peer,
+        "initial_advertise_peer_urls": peer,
+        "unsafe_no_fsync": True,
+    }
+    return make_config(**(defaults | settings))
+
+
+class Refused(Exception):
+    """A call that the test expected to work had another end."""
+
+
+class Client:
+    """Typed calls over one connection, each with this token, if there is one."""
+
+    def __init__(self, config: ServerConfig, token: str | None = None) -> None:
+        self._config = config
+        metadata = [] if token is None else [("token", token)]
+        self.channel = Channel("127.0.0.1", config.listen_client_urls[0].port, metadata=metadata)
+
+    def another(self, token: str | None = None) -> Client:
+        """A second connection to the same member."""
+        return Client(self._config, token)
+
+    async def call(self, rpc: Rpc, *, timeout: float = CALL_SECONDS, **fields: Any) -> Any:  # noqa: ASYNC109
+        """The parsed reply."""
+        try:
+            return rpc.response.FromString(
+                await self.channel.unary(
+                    rpc.path, rpc.request(**fields).SerializeToString(), timeout=timeout
+                )
+            )
+        except RpcError as error:
+            raise Refused(f"{rpc.path}: {Code(error.code).name}: {error.message}") from error
+
+    async def error(self, rpc: Rpc, **fields: Any) -> tuple[Code, str]:
+        """The status of a call that is refused."""
+        return await self.raw_error(rpc.path, rpc.request(**fields).SerializeToString())
+
+    async def raw_error(self, path: str, message: bytes) -> tuple[Code, str]:
+        try:
+            await self.channel.unary(path, message, timeout=CALL_SECONDS)
+        except RpcError as error:
+            return Code(error.code), error.message
+        raise AssertionError(f"{path} was not refused")
+
+    async def put(self, key: bytes, value: bytes = b"", **fields: Any) -> int:
+        """The revision of a put."""
+        response = await self.call(PUT, key=key, value=value, **fields)
+        return int(response.header.revision)
+
+    async def stream(self, path: str) -> StreamCall:
+        return await self.channel.stream(path)
+
+    async def close(self) -> None:
+        await self.channel.close()
+
+
+def status(error: type[EtcdError]) -> tuple[Code, str]:
+    """What a client sees of one of etcd's errors."""
+    return error.code, error.message
+
+
+def here(config: ServerConfig) -> Member:
+    """A member that does everything in this process."""
+    member = Member(config)
+    member.is_one_process = True
+    return member
+
+
+async def started(config: ServerConfig) -> tuple[Member, Client]:
+    """A member that the test stops itself, and a client of it."""
+    member = here(config)
+    await member.start()
+    return member, Client(config)
+
+
+@asynccontextmanager
+async def member_on(config: ServerConfig) -> AsyncIterator[tuple[Member, Client]]:
+    """A member that serves and has come to rest, and a client of it."""
+    # Tests make members fail on purpose, which leaving an ``async with`` block would raise.
+    member, client = await started(config)
+    try:
+        await until(lambda: member.server.state.cluster.version)
+        yield member, client
+    finally:
+        await client.close()
+        await member.stop()
+
+
+@asynccontextmanager
+async def serving(folder: Path, **settings: Any) -> AsyncIterator[tuple[Member, Client]]:
+    """The same in a folder of the test's own."""
+    async with member_on(config_of(folder, **settings)) as pair:
+        yield pair
+
+
+async def read(stream: StreamCall, kind: Any) -> Any:
+    """The next message of a stream; None after the last."""
+    async with asyncio.timeout(CALL_SECONDS):
+        message = await stream.recv()
+    return None if message is None else kind.FromString(message)
+
+
+async def ending(stream: StreamCall) -> tuple[Code, str]:
+    """How a stream ends, whatever comes before."""
+    try:
+        async with asyncio.timeout(CALL_SECONDS):
+            while await stream.recv() is not None:
+                pass
+    except RpcError as error:
+        return Code(error.code), error.message
+    return Code.OK, ""
+
+
+def op(kind: str, **fields: Any) -> pb.RequestOp:
+    """One operation of a transaction: ``op("put", key=b"k")``."""
+    return pb.RequestOp(**{f"request_{kind}": fields})

@@ -1,0 +1,155 @@
+"""The options and hooks of the test suite.
+
+pytest loads this before Kvorum's own plugin, so it can still decide how Kvorum is imported.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import random
+import signal
+import sys
+from collections import deque
+from collections.abc import Generator
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.harness import portable, seeds
+
+FIXTURE_MARKERS: Final = {
+    "reference": "etcd",
+    "new_etcd": "etcd",
+    "browser": "browser",
+    "network": "root",
+}
+NOT_QUICK: Final = frozenset({"slow", *FIXTURE_MARKERS.values()})
+MAX_WORKERS: Final = 12
+LOG_FILES: Final = 10
+LOG_LINES: Final = 30
+
+_STARTED: Final = pytest.StashKey[float]()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    add = parser.getgroup("kvorum").addoption
+    add("--seed", type=int, help="seed of all random tests")
+    add("--long", action="store_true", help="also run the variants that CI has no time for")
+    add("--kvorum", metavar="PATH", help="server under test (KVORUM_BIN)")
+    add("--reference", metavar="DIR", help="directory with etcd, etcdctl and etcdutl")
+    add("--raft-traces", metavar="DIR", help="checkout of etcd-io/raft")
+    add("--diff-steps", type=int, help="requests in the differential test")
+    add("--diff-keep-going", action="store_true", help="collect several mismatches")
+    add("--diff-shrink", action="store_true", help="shrink a failing sequence")
+    add("--crash-cycles", type=int, help="kills in the crash test")
+    add("--chaos-seconds", type=float, help="duration of the chaos test")
+    add("--promise-seconds", type=float, default=3, help="duration of the client's fault tests")
+    add("--upgrade-wheels", nargs=2, metavar="DIR", help="wheels of an old and a new release")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """Use two workers per core, because the tests mostly wait. Use none for a single file, or if
+    the output is to be seen."""
+    is_one_file = len(config.args) == 1 and not Path(config.args[0]).is_dir()
+    if is_one_file or config.getoption("capture") == "no":
+        return 0
+    return min(MAX_WORKERS, 2 * len(os.sched_getaffinity(0)))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    if config.option.seed is not None:
+        os.environ[seeds.VARIABLE] = str(config.option.seed)
+    config.option.seed = seeds.session_seed()
+    config.option.hypothesis_seed = config.option.hypothesis_seed or config.option.seed
+    # A shell's background jobs ignore SIGINT, and the programs under test would inherit that.
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    if hasattr(config, "workerinput"):
+        # Linux shares the CPU between sessions first ("The autogroup feature" in sched(7)), and
+        # members have their own. Otherwise, all workers together would count as one of those.
+        os.setsid()
+
+
+def pytest_sessionstart() -> None:
+    """Refuse to test anything else if `make release` asked for the installed, compiled wheels."""
+    from kvorum import compiled
+
+    if not os.environ.get("INSTALLED"):
+        return
+    if not Path(compiled.__file__).is_relative_to(sys.prefix):
+        raise pytest.UsageError(f"INSTALLED is set, but the tests imported {compiled.__file__}")
+    if not (compiled.in_use() or os.environ["KVORUM_PLAIN"]):
+        raise pytest.UsageError("INSTALLED is set, but that wheel is not compiled: step `compile`")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector away from the collected tests, which live until the end."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Mark tests by their fixtures. Without paths or ``-m``, select only the quick ones."""
+    excluded = set() if os.environ["KVORUM_PLAIN"] else {"interpreted_only"}
+    if not (config.option.file_or_dir or config.option.markexpr):
+        excluded |= NOT_QUICK
+    selected: list[pytest.Item] = []
+    deselected: list[pytest.Item] = []
+    for item in items:
+        for fixture in FIXTURE_MARKERS.keys() & getattr(item, "fixturenames", ()):
+            item.add_marker(FIXTURE_MARKERS[fixture])
+        is_excluded = any(mark.name in excluded for mark in item.iter_markers())
+        (deselected if is_excluded else selected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    random.seed(f"{seeds.session_seed()} {item.nodeid}")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Show the seed of a failed test, and the logs that were written while it ran."""
+    report = yield
+    started = item.stash.setdefault(_STARTED, call.start)
+    if report.failed:
+        for path in _logs_since(item.config._tmp_path_factory.getbasetemp(), started):
+            with path.open(errors="replace") as log:
+                lines = [line.rstrip()[:500] for line in deque(log, LOG_LINES)]
+            report.sections.append((str(path), "\n".join(lines)))
+        command = f"pytest '{item.nodeid}' --seed {seeds.session_seed()}"
+        prefix = "" if os.environ["KVORUM_PLAIN"] else "KVORUM_PLAIN= "
+        report.sections.append(("to repeat this test", prefix + command))
+    return report
+
+
+def _logs_since(folder: Path, started: float) -> list[Path]:
+    logs = [
+        Path(parent, name)
+        for parent, _, names in os.walk(folder)
+        for name in names
+        if name == "log" or name.endswith(".log")
+    ]
+    written = (log for log in logs if log.is_file() and log.stat().st_mtime >= started)
+    return sorted(written)[:LOG_FILES]
+
+
+# Test the sources, even if they have been compiled. An empty value selects the compiled modules.
+os.environ.setdefault("KVORUM_PLAIN", "1")
+pytest.register_assert_rewrite("tests.harness.doc_examples")
+if portable.PORTABLE:
+    portable.hide()

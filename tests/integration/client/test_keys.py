@@ -1,0 +1,248 @@
+"""Reading and writing keys, on each server that there is."""
+
+from __future__ import annotations
+
+import json
+import pickle
+import time
+from collections.abc import Callable
+
+import pytest
+
+from kvorum import Client, Compacted, Entry, Lost, OutcomeUnknown, Put, Refused
+from kvorum.client.blocking.line import Line
+from kvorum.client.session import Send
+from kvorum.common.errors import Code
+from kvorum.common.h2.core.status import RpcError
+from tests.harness.member import Member
+from tests.harness.portable import posix_only
+
+
+def test_an_entry_has_what_etcd_knows_of_a_key(db: Client) -> None:
+    assert db.get("a") is None
+    first = db.put("a", '{"x": 1}')
+    second = db.put("a", json.dumps({"x": 2}))
+    assert second > first
+    entry = db.get("a")
+    assert entry == Entry("a", b'{"x": 2}', first, second, 2, 0)
+    assert entry.json() == {"x": 2}
+    assert entry.text == '{"x": 2}'
+    old = db.get("a", revision=first)
+    assert old is not None
+    assert old.json() == {"x": 1}
+    assert pickle.loads(pickle.dumps(entry)) == entry
+
+
+def test_a_default_makes_an_entry_that_was_never_written(db: Client) -> None:
+    entry = db.get("none", default="7")
+    assert (entry.key, entry.text, entry.version, entry.mod_revision) == ("none", "7", 0, 0)
+    db.put("none", "8")
+    assert db.get("none", default="7").text == "8"
+
+
+def test_keys_that_are_no_text_come_back_as_they_went(db: Client) -> None:
+    raw = b"\xff\x00caf\xc3\xa9\x80"
+    db.put(raw, b"\xff")
+    (entry,) = db.range()
+    assert entry.key == raw.decode("utf-8", "surrogateescape")
+    assert db.get(entry.key) == db.get(raw) == entry
+    assert db.delete(entry.key) == 1
+
+
+def test_ranges_come_in_the_order_of_the_keys_and_of_one_revision(db: Client) -> None:
+    names = [f"k{n:04}" for n in range(300)]
+    assert db.put_many((name, name) for name in names) == 300
+    entries = db.range(prefix="k")
+    first = next(entries)
+    db.delete(prefix="k01")
+    db.put("k0299", "changed")
+    assert [first.key, *(entry.key for entry in entries)] == names
+    assert [entry.key for entry in db.range(prefix="k", reverse=True, limit=3)] == names[:-4:-1]
+    assert [entry.key for entry in db.range(start="k0005", end="k0008")] == names[5:8]
+    assert [entry.key for entry in db.range(start="k0298", end=None)] == names[298:]
+    assert list(db.range(limit=0)) == []
+    assert db.count() == db.count(prefix="k") == 200
+    assert db.count(start="k0000", end="k0010") == 10
+
+
+def test_reverse_ranges_go_on_over_many_pages(db: Client) -> None:
+    names = [f"{n:05}" for n in range(3000)]
+    db.put_many((name, "") for name in names)
+    assert [entry.key for entry in db.range(reverse=True)] == names[::-1]
+
+
+def test_put_many_keeps_the_order_of_writes_to_one_key(db: Client) -> None:
+    pairs = [(f"k{n % 7}", str(n)) for n in range(1000)]
+    assert db.put_many(pairs) == 1000
+    assert {entry.key: entry.text for entry in db.range()} == dict(pairs)
+
+
+def test_put_many_takes_a_dictionary(db: Client) -> None:
+    pairs = {"ab": "1", "c": "2"}
+    assert db.put_many(pairs) == 2
+    assert {entry.key: entry.text for entry in db.range()} == pairs
+
+
+def test_put_many_sends_values_of_a_megabyte(db: Client) -> None:
+    value = b"x" * 1_000_000
+    assert db.put_many((str(n), value) for n in range(4)) == 4
+    assert sum(len(entry.value) for entry in db.range()) == 4_000_000
+
+
+def test_deleting_says_how_many_went(db: Client) -> None:
+    db.put_many((key, "") for key in "abcde")
+    assert db.delete("a") == 1
+    assert db.delete("a") == 0
+    assert db.delete(start="b", end="d") == 2
+    assert db.delete(start="", end=None) == 2
+
+
+def test_what_could_mean_two_things_does_not_pass(db: Client) -> None:
+    with pytest.raises(ValueError, match="every key"):
+        db.delete(prefix="")
+    with pytest.raises(TypeError):
+        db.delete()  # type: ignore[call-overload]
+    with pytest.raises(TypeError):
+        db.delete("a", prefix="b")  # type: ignore[call-overload]
+    with pytest.raises(TypeError):
+        db.delete(start="a")  # type: ignore[call-overload]
+    with pytest.raises(ValueError, match="empty"):
+        db.get("")
+    with pytest.raises(ValueError, match="cannot be combined"):
+        db.put("a", "", ttl=5, lease=7)
+    with pytest.raises(ValueError, match="ttl must be at least 1"):
+        db.put("a", "", ttl=0)
+    with pytest.raises(ValueError, match="this end= excludes every key"):
+        db.count(start="", end="")
+
+
+def test_a_timeout_of_months_is_no_short_one(server: Member) -> None:
+    """The system counts milliseconds in 32 bits, and begins anew after them."""
+    with Client(server.endpoint, timeout=2**32 / 1000 + 1) as db:
+        db.revision()
+        [[line]] = db._transport._idle.values()
+        assert (line._socket.gettimeout() or 0) * 1000 < 2**31
+
+
+def test_a_namespace_sees_its_own_keys_alone(db: Client) -> None:
+    inner = db.namespace("in/")
+    db.put("in", "outside")
+    db.put("in0", "outside")  # comes right after all that begin with in/
+    inner.put("a", "1")
+    assert [entry.key for entry in inner.range()] == ["a"]
+    assert [entry.key for entry in inner.range(start="", end=None)] == ["a"]
+    assert [entry.key for entry in db.range()] == ["in", "in/a", "in0"]
+    assert inner.delete(start="", end=None) == 1
+    assert db.count() == 2
+
+
+def test_the_client_outlives_a_with_of_its_namespace(db: Client) -> None:
+    with db.namespace("in/") as inner:
+        inner.put("a", "1")
+    assert db.get("in/a", default="").text == "1"
+
+
+def test_keys_with_a_ttl_share_a_lease_that_lives_long_enough(db: Client) -> None:
+    for name in "abc":
+        db.put(name, "", ttl=60)
+    db.put("d", "", ttl=61)
+    leases = [entry.lease for entry in db.range()]
+    assert leases[0]
+    assert leases[0] == leases[1] == leases[2] != leases[3]
+
+
+@posix_only("clock_gettime")
+def test_a_shared_lease_grows_old_while_this_machine_sleeps(
+    db: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    db.put("a", "", ttl=60)
+    clock = time.clock_gettime
+    monkeypatch.setattr(time, "clock_gettime", lambda which: clock(which) + 60)
+    db.put("b", "", ttl=60)
+    assert len({entry.lease for entry in db.range()}) == 2
+
+
+def test_a_shared_lease_that_somebody_has_revoked_is_replaced(
+    db: Client, revoke: Callable[[int], None]
+) -> None:
+    db.put("a", "", ttl=60)
+    entry = db.get("a", default="")
+    with db.lease(ttl=60) as other:
+        db.put("b", "", lease=other)
+        db.put("c", "", lease=other.id)
+    assert db.count() == 1  # b and c went with their lease
+    with pytest.raises(Lost):
+        db.put("b", "", lease=other)
+    with pytest.raises(Lost):
+        db.put("c", "", lease=other.id)
+    revoke(entry.lease)
+    db.put("a", "again", ttl=60)
+    assert db.get("a", default="").text == "again"
+
+
+def test_a_compacted_revision_says_where_history_begins(db: Client) -> None:
+    first = db.put("a", "1")
+    last = db.put("a", "2")
+    db.cluster.compact(last)
+    with pytest.raises(Compacted) as told:
+        db.get("a", revision=first)
+    assert told.value.revision == last
+    with pytest.raises(Compacted) as told:
+        list(db.range(revision=first))
+    assert told.value.revision == last
+
+
+def test_refusals_have_etcds_code_and_text(db: Client) -> None:
+    with pytest.raises(Refused) as told:
+        db.get("a", revision=1 << 40)
+    assert told.value.code == "OUT_OF_RANGE"
+    assert told.value.message == "etcdserver: mvcc: required revision is a future revision"
+    with pytest.raises(Refused) as told:
+        db.put("a", b"x" * 2_000_000)
+    assert "too large" in told.value.message or "larger than max" in told.value.message
+
+
+def test_serializable_reads_have_their_own_view(db: Client) -> None:
+    db.put("a", "1")
+    quick = db.with_options(serializable=True, timeout=1)
+    assert quick.get("a") == db.get("a")
+    assert quick.count() == 1
+    with pytest.raises(ValueError, match="above 0"):
+        db.with_options(timeout=0)
+
+
+WRITES: dict[str, Callable[[Client, bool], object]] = {
+    "put": lambda db, retry: db.put("k", "x", retry=retry),
+    "commit": lambda db, retry: db.commit(Put("k", "x"), retry=retry),
+    "delete": lambda db, retry: db.delete("k", retry=retry),
+}
+
+
+@pytest.mark.parametrize("code", [Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED])
+@pytest.mark.parametrize("write", WRITES)
+def test_a_write_is_sent_again_if_that_is_harmless(
+    db: Client, monkeypatch: pytest.MonkeyPatch, write: str, code: Code
+) -> None:
+    """Without a leader, servers answer writes with DEADLINE_EXCEEDED, and may still do them."""
+    lost: list[str] = []
+    losing = 1
+    carry_out = Line.call
+
+    def lose(line: Line, send: Send) -> bytes:
+        answer = carry_out(line, send)
+        if len(lost) < losing:
+            lost.append(send.path)
+            raise RpcError(code, "the answer is lost")
+        return answer
+
+    db.put("k", "")
+    monkeypatch.setattr(Line, "call", lose)
+    with pytest.raises(OutcomeUnknown):
+        WRITES[write](db, False)
+    lost.clear()
+    WRITES[write](db, True)
+    assert len(lost) == 1
+    losing = 1000
+    with pytest.raises(OutcomeUnknown):
+        WRITES[write](db.with_options(timeout=1), True)
+    assert len(lost) > 1

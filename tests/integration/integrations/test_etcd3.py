@@ -1,0 +1,343 @@
+"""kvorum-etcd3 behaves like python-etcd3, and survives failing servers.
+
+tests/interop/test_python_etcd3.py runs that project's own suite.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from apscheduler.jobstores.base import ConflictingIdError, JobLookupError
+from apscheduler.jobstores.etcd import EtcdJobStore
+from apscheduler.schedulers.background import BackgroundScheduler
+
+import etcd3
+from etcd3 import etcdrpc, events, exceptions
+from kvorum import Client, OutcomeUnknown
+from kvorum.common.pb import etcdserverpb as pb
+from kvorum.testing import Factory
+from tests.harness.certificates import Authority
+from tests.harness.member import Member, MemberFactory, start_cluster
+from tests.harness.ports import free_port
+from tests.harness.project import ROOT
+from tests.harness.wait import wait_for
+
+WAIT = 30
+FAST = ("--heartbeat-interval=50", "--election-timeout=500", "--unsafe-no-fsync")
+
+
+def connect(member: Member, **options: Any) -> etcd3.Etcd3Client:
+    return etcd3.client("127.0.0.1", member.client_port, timeout=WAIT, **options)
+
+
+@pytest.fixture
+def etcd(store: Member) -> Iterator[etcd3.Etcd3Client]:
+    with connect(store) as client:
+        yield client
+
+
+@pytest.fixture
+def key() -> str:
+    return f"/{uuid4()}/"
+
+
+@pytest.fixture(params=["kvorum", pytest.param("new_etcd", marks=pytest.mark.etcd)])
+def server(request: pytest.FixtureRequest) -> Path:
+    """The program, for tests that need servers of their own."""
+    return request.getfixturevalue(request.param)
+
+
+def test_keys(etcd: etcd3.Etcd3Client, key: str) -> None:
+    assert etcd.get(key) == (None, None)
+    first = etcd.put(f"{key}a", "ä").header.revision
+    assert etcd.put(f"{key}a", b"\xff", prev_kv=True).prev_kv.value == "ä".encode()
+    value, meta = etcd.get(f"{key}a")
+    assert (value, meta.version, meta.create_revision, meta.lease_id) == (b"\xff", 2, first, 0)
+    assert etcd.get(f"{key}a", revision=first)[0] == "ä".encode()
+    assert [etcd.put_if_not_exists(f"{key}b", one) for one in "12"] == [True, False]
+    assert [etcd.replace(f"{key}b", "1", one) for one in "34"] == [True, False]
+    assert [one for one, _ in etcd.get_prefix(key, sort_target="value", limit=1)] == [b"3"]
+    assert [one for one, _ in etcd.get_prefix(key, sort_order="descend")] == [b"3", b"\xff"]
+    assert [one for one, _ in etcd.get_range(key, f"{key}b", keys_only=True)] == [b""]
+    assert meta.key in [one.key for _, one in etcd.get_all()]
+    assert [etcd.delete(f"{key}a"), etcd.delete(f"{key}a")] == [True, False]
+    with pytest.raises(ValueError, match="would delete all keys"):
+        etcd.delete_prefix("")
+    assert etcd.delete_prefix(key).deleted == 1
+
+
+def test_transactions(etcd: etcd3.Etcd3Client, key: str) -> None:
+    tx = etcd.transactions
+    revision = etcd.put(key, "1").header.revision
+    true = [tx.value(key) != "2", tx.version(key) < 2, tx.mod(key) == revision, tx.create(key) > 0]
+    inner = tx.txn([tx.version(key) == 0], failure=[tx.put(f"{key}a", "2")])
+    done, (nested, found) = etcd.transaction(true, [inner, tx.get(key, f"{key}z")])
+    assert done
+    assert not nested.response_txn.succeeded
+    assert [(value, meta.mod_revision - revision) for value, meta in found] == [
+        (b"1", 0),
+        (b"2", 1),
+    ]
+    done, [deleted] = etcd.transaction([tx.value(key, f"{key}z") == "1"], [], [tx.delete(key)])
+    assert (done, deleted.response_delete_range.deleted) == (False, 1)
+    with pytest.raises(ValueError, match="needs one of"):
+        etcd.transaction([tx.value(key)])
+    with pytest.raises(TypeError, match="must be a put"):
+        etcd.transaction([], ["put"])
+
+
+def test_watches(etcd: etcd3.Etcd3Client, key: str) -> None:
+    changes, cancel = etcd.watch_prefix(key, prev_kv=True)
+    first = etcd.put(key, "1").header.revision
+    etcd.delete(key)
+    put, deleted = islice(changes, 2)
+    assert (type(put), put.key, put.value) == (events.PutEvent, key.encode(), b"1")
+    assert (type(deleted), deleted.prev_value) == (events.DeleteEvent, b"1")
+    with ThreadPoolExecutor() as pool:
+        rest = pool.submit(list, changes)
+        cancel()
+        assert rest.result(WAIT) == []
+    no_put = [etcdrpc.WatchCreateRequest.NOPUT]
+    assert etcd.watch_once(key, WAIT, start_revision=first).mod_revision == first
+    assert etcd.watch_once(key, WAIT, start_revision=first, filters=no_put).version == 0
+    with pytest.raises(exceptions.WatchTimedOut):
+        etcd.watch_prefix_once(key, 0.05)
+
+
+def test_callbacks(etcd: etcd3.Etcd3Client, key: str, caplog: pytest.LogCaptureFixture) -> None:
+    """They never overlap, continue after an exception, and their threads end with the watch."""
+    seen: SimpleQueue[tuple[bytes, bool, threading.Thread]] = SimpleQueue()
+    both = threading.Barrier(2)
+
+    def callback(response: Any) -> None:
+        try:
+            both.wait(0.2)
+        finally:
+            seen.put((response.events[0].value, both.broken, threading.current_thread()))
+
+    first = etcd.add_watch_callback(key, callback)
+    etcd.add_watch_prefix_callback(key, callback)
+    etcd.put(key, "1")
+    calls = [seen.get(timeout=WAIT) for _ in range(2)]
+    etcd.cancel_watch(first)
+    etcd.put(key, "2")
+    assert [call[:2] for call in calls] == [(b"1", True)] * 2
+    assert seen.get(timeout=WAIT)[0] == b"2"
+    etcd.close()
+    for *_, thread in calls:
+        thread.join(WAIT)
+        assert not thread.is_alive()
+    assert seen.empty()
+    assert "a watch callback failed" in caplog.text
+
+
+def test_leases(etcd: etcd3.Etcd3Client, key: str) -> None:
+    lease = etcd.lease(60)
+    etcd.put(key, "1", lease=lease)
+    assert (lease.keys, lease.granted_ttl, lease.refresh()[0].TTL) == ([key.encode()], 60, 60)
+    with pytest.raises(exceptions.PreconditionFailedError):
+        etcd.lease(60, lease_id=lease.id)
+    lease.revoke()
+    assert (etcd.get(key)[0], lease.remaining_ttl, lease.refresh()[0].TTL) == (None, -1, 0)
+
+
+def test_locks(etcd: etcd3.Etcd3Client, key: str) -> None:
+    first, second = etcd.lock(key), etcd.lock(key)
+    with ThreadPoolExecutor() as pool:
+        with first:
+            assert etcd.get(f"/locks/{key}")[0] == first.uuid
+            assert not any([first.acquire(0), second.acquire(0.05), second.release()])
+            assert first.refresh()[0].TTL == 60  # the failed attempt has not replaced its lease
+            waiting = pool.submit(second.acquire, None)
+        assert waiting.result(WAIT)
+    assert (first.is_acquired(), second.is_acquired()) == (False, True)
+
+
+def test_a_lock_recognizes_an_attempt_whose_response_was_lost(
+    etcd: etcd3.Etcd3Client, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ask = etcd._ask
+
+    def repeating(method: Any, request: Any, **how: Any) -> Any:
+        if isinstance(request, pb.TxnRequest):
+            ask(method, request)
+        return ask(method, request, **how)
+
+    monkeypatch.setattr(etcd, "_ask", repeating)
+    lock = etcd.lock(key)
+    assert lock.acquire(0)
+    assert lock.is_acquired()
+
+
+@pytest.mark.parametrize("imports", ["", "import grpc"])
+def test_other_errors_are_grpcs_only_if_the_program_has_imported_it(
+    store_of_ours: Member,
+    imports: str,
+) -> None:
+    program = f"""{imports}
+import sys, etcd3
+try:
+    etcd3.client("127.0.0.1", {store_of_ours.client_port}).revoke_lease(1)
+except {"grpc" if imports else "etcd3.exceptions"}.RpcError as error:
+    print(error.details(), error.code().name, "grpc" in sys.modules)
+    {"assert error.code() is grpc.StatusCode.NOT_FOUND" if imports else ""}
+"""
+    command = [sys.executable, "-c", program]
+    output = subprocess.check_output(command, cwd=ROOT / "compat" / "src", text=True)
+    assert output == f"etcdserver: requested lease not found NOT_FOUND {bool(imports)}\n"
+
+
+def test_maintenance_tls_and_users(members: MemberFactory, server: Path, tmp_path: Path) -> None:
+    authority, port = Authority(tmp_path / "tls"), free_port()
+    pair = authority.issue(hosts=["etcd.example"], file="server")
+    own = authority.issue(file="client")
+    member = members(server, flags=[*FAST, "--bcrypt-cost=4"])
+    member.also_at(f"https://127.0.0.1:{port}", pair, authority.ca).start()
+    with connect(member) as etcd:
+        check_maintenance(etcd)
+    with Client(member.endpoint) as db:
+        db.auth.add_user("root", password="secret")
+        db.auth.add_role("root")
+        db.auth.grant_role("root", "root")
+        db.auth.enable()
+    tls = ("127.0.0.1", port, authority.ca, own.key, own.cert, WAIT)
+    name = [("grpc.ssl_target_name_override", "etcd.example")]
+    with etcd3.client(*tls, "root", "secret", name) as etcd:
+        assert etcd.watch_once("k", WAIT, start_revision=3).value == b"2"
+    with pytest.raises(exceptions.RpcError, match="authentication failed"):
+        etcd3.client(*tls, "root", "wrong", name)
+    with pytest.raises(exceptions.ConnectionFailedError, match="for a different name"):
+        etcd3.client(*tls, "root", "secret")
+    with connect(member) as etcd, pytest.raises(exceptions.RpcError, match="user name is empty"):
+        etcd.watch("k")
+
+
+def check_maintenance(etcd: etcd3.Etcd3Client) -> None:
+    etcd.put("k", "1")
+    before = etcd.hash()
+    etcd.compact(etcd.put("k", "2").header.revision, physical=True)
+    etcd.defragment()
+    assert etcd.hash() != before
+    with pytest.raises(exceptions.RevisionCompactedError) as compacted:
+        next(etcd.watch("k", start_revision=1)[0])
+    assert compacted.value.compacted_revision == 3
+    received: SimpleQueue[object] = SimpleQueue()
+    etcd.add_watch_callback("k", received.put, start_revision=1)
+    assert isinstance(received.get(timeout=WAIT), exceptions.RevisionCompactedError)
+
+    etcd.snapshot(file := io.BytesIO())
+    assert hashlib.sha256(file.getvalue()[:-32]).digest() == file.getvalue()[-32:]
+
+    [member] = etcd.members
+    assert etcd.status().leader.id == member.id
+    [alarm] = etcd.create_alarm(member.id)
+    assert (alarm.alarm_type, list(member.active_alarms)) == (etcdrpc.NOSPACE, [alarm])
+    assert (etcd.disarm_alarm(member.id), list(etcd.list_alarms())) == ([alarm], [])
+
+
+def test_a_client_of_one_member_survives_its_death(members: MemberFactory, server: Path) -> None:
+    cluster = [members(server, name=name) for name in "abc"]
+    start_cluster(cluster, *FAST, "--strict-reconfig-check=false")
+    received: SimpleQueue[Any] = SimpleQueue()
+    endpoints = [etcd3.Endpoint("127.0.0.1", one.client_port, secure=False) for one in cluster]
+    with (
+        connect(cluster[0]) as etcd,
+        etcd3.MultiEndpointEtcd3Client(endpoints[::-1], timeout=WAIT) as other,
+    ):
+        changes, _ = etcd.watch_prefix("k")
+        etcd.add_watch_prefix_callback("k", lambda news: list(map(received.put, news.events)))
+        etcd.put("k0", "")
+        assert next(changes).key == b"k0"
+        # While it is paused, the watches still seem to be connected, but miss these writes.
+        cluster[0].process.send_signal(signal.SIGSTOP)
+        for name in "k1", "k2":
+            wait_for(partial(create, other, name), "a new leader")
+        cluster[0].kill()
+        etcd.put("k3", "")
+        assert [one.key for one in islice(changes, 3)] == [b"k1", b"k2", b"k3"]
+        assert [received.get(timeout=WAIT).key for _ in range(4)] == [b"k0", b"k1", b"k2", b"k3"]
+        for about_one_member in etcd.status, etcd.hash, etcd.defragment:
+            with pytest.raises(exceptions.ConnectionFailedError):
+                about_one_member()
+
+        next(one for one in etcd.members if one.name == "a").remove()
+        added = etcd.add_member([f"http://127.0.0.1:{free_port()}"])
+        added.update([cluster[0].peer_url])
+        assert [one.peer_urls for one in etcd.members if not one.name] == [[cluster[0].peer_url]]
+
+
+def create(etcd: etcd3.MultiEndpointEtcd3Client, key: str) -> bool:
+    """Try to create a key. A write that was forwarded to a paused leader is lost."""
+    etcd.timeout = 1
+    with suppress(exceptions.ConnectionFailedError, exceptions.ConnectionTimeoutError):
+        etcd.put_if_not_exists(key, "")
+        return True
+    return False
+
+
+def test_a_write_without_a_response_says_so(kvorum_factory: Factory) -> None:
+    with kvorum_factory.member() as member, etcd3.client(member.host, member.port) as etcd:
+        etcd.put("k", "1")
+        member.pause()
+        etcd.timeout = 0.2
+        with pytest.raises(exceptions.ConnectionTimeoutError) as caught:
+            etcd.put("k", "2")
+        assert isinstance(caught.value.__cause__, OutcomeUnknown)
+
+
+RUNS: SimpleQueue[str] = SimpleQueue()
+
+
+def job(name: str) -> None:
+    RUNS.put(name)
+
+
+def test_apschedulers_own_job_store(
+    store: Member,
+    key: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """One scheduler stores jobs, and another one runs them."""
+    monkeypatch.setitem(sys.modules, "etcd3_jobs", sys.modules[__name__])
+
+    def scheduler() -> BackgroundScheduler:
+        jobs = EtcdJobStore(key, host="127.0.0.1", port=store.client_port, timeout=WAIT)
+        defaults = {"misfire_grace_time": None, "coalesce": True}
+        return BackgroundScheduler(jobstores={"default": jobs}, job_defaults=defaults)
+
+    first = scheduler()
+    first.start(paused=True)
+    first.add_job("etcd3_jobs:job", args=["once"], id="once")
+    first.add_job("etcd3_jobs:job", "interval", ["often"], id="often", seconds=0.1)
+    with pytest.raises(ConflictingIdError):
+        first.add_job("etcd3_jobs:job", args=["again"], id="once")
+    with pytest.raises(JobLookupError):
+        first.remove_job("unknown")
+    first.shutdown()
+
+    second = scheduler()
+    second.start()
+    try:
+        assert sorted(RUNS.get(timeout=WAIT) for _ in range(4)) == [*["often"] * 3, "once"]
+        assert [one.id for one in second.get_jobs()] == ["often"]
+        second.remove_all_jobs()
+        assert second.get_job("often") is None
+    finally:
+        second.shutdown()
+        while not RUNS.empty():
+            RUNS.get()

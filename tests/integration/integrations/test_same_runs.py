@@ -1,0 +1,350 @@
+"""Differential tests: each schedule has the same runs as with Celery's own scheduler or
+APScheduler's memory store, or is rejected when it is added.
+
+Schedules run for days on a simulated clock. Executors, serializers and task classes run for real.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import os
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from datetime import UTC, datetime, timedelta, timezone
+from functools import partial, wraps
+from importlib.resources import files
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from uuid import uuid4
+from zoneinfo import ZoneInfo
+
+import dateutil.tz
+import pytest
+import pytz
+from apscheduler import events
+from apscheduler.executors.base import BaseExecutor
+from apscheduler.executors.debug import DebugExecutor
+from apscheduler.executors.pool import ProcessPoolExecutor, ThreadPoolExecutor
+from apscheduler.jobstores.memory import MemoryJobStore
+from apscheduler.schedulers.asyncio import AsyncIOScheduler
+from apscheduler.schedulers.base import BaseScheduler
+from apscheduler.triggers.calendarinterval import CalendarIntervalTrigger
+from apscheduler.triggers.combining import AndTrigger, OrTrigger
+from apscheduler.triggers.cron import CronTrigger
+from apscheduler.triggers.date import DateTrigger
+from apscheduler.triggers.interval import IntervalTrigger
+from celery import Celery, Task, beat
+from celery.schedules import BaseSchedule, crontab, schedstate, schedule, solar
+from celery.utils import time as celery_time
+
+from kvorum.integrations import celery as ours
+from kvorum.integrations.apscheduler import KvorumJobStore
+from tests.harness.member import Member
+from tests.harness.wait import wait_for
+
+DAY = 86_400
+
+
+def nothing() -> None: ...
+
+
+def unnamed(zone: str) -> ZoneInfo:
+    """Return what tzlocal makes of an /etc/localtime that is a copy, as in many containers."""
+    with (files("pytz") / "zoneinfo" / zone).open("rb") as file:
+        return ZoneInfo.from_file(file, key="local")
+
+
+ZONES = {
+    "UTC": "UTC",
+    "name": "Europe/Berlin",
+    "ZoneInfo": ZoneInfo("Asia/Tokyo"),
+    "pytz": pytz.timezone("America/Lima"),
+    "dateutil": dateutil.tz.gettz("Europe/Berlin"),
+    "offset": timezone(timedelta(hours=-3.5)),
+    "unnamed UTC": unnamed("UTC"),
+    "unnamed Berlin": unnamed("Europe/Berlin"),
+}
+
+
+@pytest.fixture
+def url(store_of_ours: Member) -> str:
+    return f"etcd://{store_of_ours.endpoint}/{uuid4()}/?timeout=30"
+
+
+# --- Celery -------------------------------------------------------------------------------------
+
+START = datetime(2030, 5, 30, 7, 7, tzinfo=UTC).timestamp()
+STEP = 300
+"""Seconds per tick. Celery's intervals drift by up to one tick, so these are multiples of it."""
+
+
+class Weekdays(crontab):
+    def is_due(self, last_run_at: datetime) -> Any:
+        return schedstate(False, 60) if self.now().weekday() > 4 else super().is_due(last_run_at)
+
+
+class Slower(schedule):
+    def remaining_estimate(self, last_run_at: datetime) -> timedelta:
+        return super().remaining_estimate(last_run_at) + self.run_every
+
+
+class Daily(BaseSchedule):
+    def is_due(self, last_run_at: datetime) -> Any:
+        return schedstate(self.now().date() != last_run_at.date(), 60)
+
+
+SCHEDULES: dict[str, Callable[[Celery], Any]] = {
+    "seconds": lambda _: 7200,
+    "timedelta": lambda _: timedelta(hours=5),
+    "relative": lambda _: schedule(timedelta(hours=7), relative=True),
+    "crontab": lambda _: crontab("0,30", "9,23"),
+    "crontab with days": lambda _: crontab(0, 1, "fri,sun", "1-15,31"),
+    "solar": lambda _: solar("sunrise", 52.5, 13.4),
+    "is_due": lambda _: Weekdays(0, 9),
+    "remaining_estimate": lambda _: Slower(3600),
+    "BaseSchedule": lambda _: Daily(),
+    "nowfun with a zone": lambda app: crontab(
+        0, 9, nowfun=lambda: app.now().astimezone(ZoneInfo("Asia/Kolkata"))
+    ),
+    "nowfun with a shift": lambda app: crontab(0, 9, nowfun=lambda: app.now() - timedelta(hours=2)),
+}
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    made = SimpleNamespace(now=START)
+    fake = SimpleNamespace(time=lambda: made.now, time_ns=lambda: round(made.now * 1e9))
+    monkeypatch.setattr(ours, "time", fake)
+    monkeypatch.setattr(Celery, "now", lambda app: datetime.fromtimestamp(made.now, app.timezone))
+    return made
+
+
+@pytest.fixture
+def local_zone(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """A local time zone that only has rules, and no name."""
+    with monkeypatch.context() as patch:
+        patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+        time.tzset()
+        patch.setitem(vars(celery_time.timezone), "local", celery_time.LocalTimezone())
+        yield
+    time.tzset()
+
+
+@pytest.mark.usefixtures("local_zone")
+@pytest.mark.parametrize("zone", [*ZONES, "local"])
+def test_celerys_schedules(clock: SimpleNamespace, zone: str) -> None:
+    for name, make in SCHEDULES.items():
+        clock.now = START
+        app = Celery(set_as_current=False, broker="memory://")
+        app.conf.update({"enable_utc": False} if zone == "local" else {"timezone": ZONES[zone]})
+        app.conf.result_expires = None
+        app.conf.beat_schedule = {name: {"task": "task", "schedule": make(app)}}
+        expected: list[float] = []
+        own = beat.Scheduler(app)
+        own.apply_entry = lambda *_, to=expected, **__: to.append(clock.now)
+        plan = ours._Plan(beat.ScheduleEntry(name, "task", schedule=make(app), app=app))
+        plan.last = round(START * 1000)
+        found = []
+        for tick in range(1, 4 * DAY // STEP):
+            clock.now = START + tick * STEP
+            own.tick()
+            now = ours._now()
+            if plan.poll() if plan.is_polled else plan.after(plan.last) <= now:
+                found.append(clock.now)
+                plan.last = min(plan.due(now), now)
+        assert expected, name
+        assert found == expected, name
+
+
+class Routed(Task):
+    def apply_async(self, *args: Any, **options: Any) -> Any:
+        return super().apply_async(*args, **options | {"shadow": "routed"})
+
+
+ENTRIES: dict[str, tuple[dict[str, Any], bool]] = {
+    "options": ({"options": {"priority": 3, "headers": {"tenant": 7}, "time_limit": 9}}, True),
+    "task class": ({"task": "routed"}, True),
+    "tuple as JSON": ({"args": [(1, 2)], "kwargs": {"a": None}}, True),
+    "pickle": ({"args": [[1, 2]], "options": {"serializer": "pickle"}}, True),
+    "yaml": ({"args": ["a"], "options": {"serializer": "yaml", "compression": "gzip"}}, True),
+    "tuple as pickle": ({"args": [(1, 2)], "options": {"serializer": "pickle"}}, False),
+    "datetime": ({"args": [datetime(2030, 1, 1, tzinfo=UTC)]}, False),
+    "lazy argument": ({"args": [beat.BeatLazyFunc(max, 1, 2)]}, False),
+    "last_run_at": ({"schedule": DAY, "last_run_at": datetime(2020, 1, 1, tzinfo=UTC)}, True),
+    "custom schedule": ({"schedule": Slower(0.02)}, False),
+}
+"""Entries, and whether `Entries` can store them. All of them work in ``beat_schedule``."""
+
+
+@pytest.mark.parametrize("name", ENTRIES)
+def test_celerys_messages(url: str, name: str) -> None:
+    changes, is_storable = ENTRIES[name]
+    entry = {"task": "task", "schedule": 0.05} | changes
+
+    def first_message(kind: Any, *, stored: bool = False) -> object:
+        app, queue = Celery(set_as_current=False, broker="memory://"), str(uuid4())
+        app.conf.update(task_default_queue=queue, kvorum_url=url.replace("/?", f"/{queue}/?"))
+        app.conf.beat_schedule = {} if stored else {"a": entry}
+        app.task(name="routed", base=Routed, shared=False, typing=False)(nothing)
+        if stored:
+            with closing(ours.Entries(app)) as entries:
+                entries["a"] = entry
+        with (
+            closing(kind(app)) as scheduler,
+            app.connection_for_read() as broker,
+            broker.SimpleQueue(queue, no_ack=True, accept=["json", "pickle", "yaml"]) as messages,
+        ):
+            wait_for(lambda: (scheduler.tick(), messages.qsize())[1] > 0, "a message")
+            message = messages.get_nowait()
+        headers = message.headers | dict.fromkeys(("id", "root_id", "due", "argsrepr"))
+        args, kwargs, _ = message.decode()
+        return headers, list(args), kwargs, message.content_type, message.properties["priority"]
+
+    expected = first_message(beat.Scheduler)
+    assert first_message(ours.Scheduler) == expected
+    if is_storable:
+        assert first_message(ours.Scheduler, stored=True) == expected
+    else:
+        with pytest.raises((TypeError, ValueError), match="be stored"):
+            first_message(ours.Scheduler, stored=True)
+
+
+# --- APScheduler --------------------------------------------------------------------------------
+
+FIRST = datetime(2030, 10, 25, tzinfo=UTC)  # just before daylight saving time ends in Europe
+LAST = FIRST + timedelta(days=5)
+
+
+class EveryOther(IntervalTrigger):
+    pass
+
+
+def triggers(zone: Any) -> dict[str, Any]:
+    start = {"start_date": "2030-10-25", "timezone": zone}
+    return {
+        "date": DateTrigger("2030-10-27 02:30:00", timezone=zone),
+        "interval": IntervalTrigger(hours=17, **start),
+        "cron": CronTrigger(hour=2, minute=30, **start),
+        "calendar": CalendarIntervalTrigger(days=2, hour=3, **start),
+        "or": OrTrigger([CronTrigger(hour=1, **start), CronTrigger(day=27, hour=9, **start)]),
+        # After the first run, APScheduler itself hangs unless the parts agree every time.
+        "and": AndTrigger([CronTrigger(hour=4, **start), CronTrigger(day="*", hour=4, **start)]),
+        "custom": EveryOther(days=1, **start),
+    }
+
+
+class Manual(BaseScheduler):
+    def wakeup(self) -> None: ...
+
+    def shutdown(self, wait: bool = True) -> None:
+        super().shutdown(wait)
+
+
+@pytest.mark.parametrize("zone", ZONES)
+def test_apschedulers_triggers(url: str, zone: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Clock(datetime):
+        current = FIRST
+
+        @classmethod
+        def now(cls, tz: Any = None) -> Any:
+            return cls.current.astimezone(tz)
+
+    def runs(store: Any, settle: Callable[[], object]) -> dict[str, list[float] | None]:
+        """Return each job's run times, or None if it was rejected."""
+        found: dict[str, Any] = {}
+        Clock.current = FIRST
+        scheduler = Manual(jobstores={"default": store}, executors={"default": DebugExecutor()})
+        scheduler.add_listener(
+            lambda event: found[event.job_id].append(event.scheduled_run_time.timestamp()),
+            events.EVENT_JOB_EXECUTED,
+        )
+        scheduler.start()
+        for name, trigger in triggers(ZONES[zone]).items():
+            try:
+                scheduler.add_job(
+                    nothing, trigger, id=name, coalesce=False, misfire_grace_time=None
+                )
+                found[name] = []
+            except TypeError:
+                found[name] = None
+        while Clock.current < LAST:
+            Clock.current += timedelta(hours=12)
+            for _ in range(len(found) + 1):  # a slow round claims only one job
+                settle()
+                scheduler._process_jobs()
+        scheduler.shutdown()
+        return found
+
+    monkeypatch.setattr("apscheduler.schedulers.base.datetime", Clock)
+    expected = runs(MemoryJobStore(), nothing)
+    assert all(expected.values())
+    store = KvorumJobStore(url, allow=[__name__])
+    needs_name = ("cron", "calendar", "or", "and") if zone == "unnamed Berlin" else ()
+    rejected = dict.fromkeys(("custom", *needs_name))
+    assert runs(store, lambda: store._mirror.wait(timeout=30)) == expected | rejected
+
+
+def append(path: str, value: object = None) -> None:
+    with open(path, "a") as file:
+        file.write(f"{value!r}\n")
+
+
+async def append_later(path: str) -> None:
+    append(path)
+
+
+class Forgetful(BaseExecutor):
+    """Like one that passes jobs on to another system, it has no events to report."""
+
+    def _do_submit_job(self, job: Any, _: object) -> None:
+        job.func(*job.args)
+        asyncio.get_running_loop().call_soon(self._run_job_success, job.id, [])
+
+
+class Color(enum.StrEnum):
+    RED = "red"
+
+
+JOBS: dict[str, tuple[Any, Any, list[object], bool]] = {
+    "asyncio": (None, append_later, [], True),
+    "threads": (ThreadPoolExecutor, append, [{"a": [1, None]}], True),
+    "processes": (partial(ProcessPoolExecutor, 1), "builtins:open", ["x"], True),
+    "inline": (DebugExecutor, append, [], True),
+    "custom executor": (Forgetful, append, [], True),
+    "tuple": (None, append, [(1, 2)], False),
+    "enum": (None, append, [Color.RED], False),
+    "subclass of dict": (None, append, [OrderedDict(a=1)], False),
+    "partial": (None, partial(append, value=1), [], False),
+    "wrapper": (None, wraps(append)(lambda path: append(path, "wrapped")), [], False),
+}
+"""The executor, the function, its further arguments, and whether the job can be stored."""
+
+
+@pytest.mark.parametrize("name", JOBS)
+def test_apschedulers_executors_and_arguments(url: str, name: str, tmp_path: Path) -> None:
+    executor, function, args, is_storable = JOBS[name]
+
+    async def output(store: Any, is_idle: Callable[[], bool]) -> str:
+        path = tmp_path / str(uuid4())
+        executors = {"default": executor()} if executor else {}
+        scheduler = AsyncIOScheduler(jobstores={"default": store}, executors=executors)
+        scheduler.start()
+        try:
+            scheduler.add_job(function, args=[os.fspath(path), *args], misfire_grace_time=None)
+            await asyncio.to_thread(wait_for, lambda: path.exists() and is_idle(), "the run")
+        finally:
+            scheduler.shutdown()
+            await asyncio.sleep(0)
+        return path.read_text()
+
+    expected = asyncio.run(output(MemoryJobStore(), lambda: True))
+    store = KvorumJobStore(url, allow=[__name__, "builtins:open"], at_least_once=["*"])
+    if is_storable:
+        assert asyncio.run(output(store, lambda: not store._db.count())) == expected
+    else:
+        with pytest.raises((TypeError, ValueError), match=r"not JSON|would call|be serialized"):
+            asyncio.run(output(store, lambda: True))

@@ -1,0 +1,22 @@
+"""What can be tested without PyTorch. `make torch` runs the rest, which is in with_torch.py."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tomllib
+
+from tests.harness.project import ROOT
+
+
+def test_the_entry_point_costs_other_backends_nothing() -> None:
+    """PyTorch loads and calls it in every job, while PyTorch itself is still being imported."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    module, name = project["entry-points"]["torchrun.handlers"]["kvorum"].split(":")
+    program = (
+        "import sys, kvorum; before = set(sys.modules);"
+        f"from {module} import {name}; assert callable({name}());"
+        "print(*sorted(set(sys.modules) - before))"
+    )
+    loaded = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert loaded.split() == ["kvorum.integrations", module]

@@ -1,0 +1,183 @@
+"""No client of the proxy can block the others, or use up what they share."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from kvorum.common import errors
+from kvorum.common.h2.core import RpcError
+from kvorum.common.pb import etcdserverpb as pb
+from kvorum.proxy import cache
+from kvorum.proxy.messages import MAX_REQUEST_PARTS, Rewriter, parts
+from tests.harness.loops import story
+from tests.harness.member import Member, MemberFactory
+from tests.integration.proxy.proxy_kit import (
+    RPCS,
+    Caller,
+    enable_auth,
+    eventually,
+    log_in,
+    proxy_for,
+    single,
+    watchers,
+)
+
+
+@story
+async def test_more_watches_than_a_connection_has_streams(members: MemberFactory) -> None:
+    member = single(members, "--max-concurrent-streams=10")
+    async with Caller(proxy_for(members, [member])) as caller:
+        streams = [await caller.watch(b"%d" % number) for number in range(35)]
+        await watchers(member, 35)
+        for number, stream in enumerate(streams):
+            written = await caller.put(b"%d" % number)
+            assert await stream.revisions(written) == [written]
+
+
+@story
+async def test_a_canceled_lock_is_released_at_once(members: MemberFactory) -> None:
+    """Even while the proxy ends more watches than a connection may reset."""
+    member = single(members)  # the shared one sends each watch five progress notices per second
+    proxy = proxy_for(members, [member])
+    async with Caller(member) as direct, Caller(proxy) as waiter:
+        first, second = [(await direct("LeaseGrant", TTL=300)).ID for _ in range(2)]
+        await direct("Lock", name=b"job", lease=first)
+        queue = await direct.watch(b"job/", range_end=b"job0")
+        waiting = asyncio.ensure_future(waiter("Lock", name=b"job", lease=second))
+        await queue.next()
+        async with Caller(proxy) as leaving:
+            stream = await leaving.watching()
+            for index in range(3000):
+                stream.send(create_request={"key": b"many/%d" % index})
+            await watchers(member, 3003)  # two of them belong to the waiting call
+        waiting.cancel()
+        assert [event.type for event in (await queue.next()).events] == [1]
+
+
+@story
+async def test_a_stranger_does_not_block_logins(members: MemberFactory) -> None:
+    member = single(members)
+    await enable_auth(member)
+    proxy = proxy_for(members, [member])
+    async with Caller(proxy) as stranger:
+        guesses = [
+            asyncio.ensure_future(stranger("Authenticate", name="root", password="wrong"))
+            for _ in range(1200)
+        ]
+        await asyncio.wait(guesses, return_when=asyncio.FIRST_COMPLETED)
+        async with await log_in(proxy, "a"):
+            assert sum(guess.done() for guess in guesses) < 600
+        for guess in guesses:
+            guess.cancel()
+        await asyncio.gather(*guesses, return_exceptions=True)
+    assert "member failed" not in proxy.log_text()
+
+
+@story
+async def test_expensive_writes_do_not_delay_other_calls(members: MemberFactory) -> None:
+    """The member reads one of them at a time from their connection."""
+    member = single(members)
+    proxy = proxy_for(members, [member])
+    async with Caller(member) as direct, Caller(proxy) as stranger, Caller(proxy) as other:
+        for start in range(0, 10_000, 100):
+            puts = [{"request_put": {"key": b"k%d" % n}} for n in range(start, start + 100)]
+            await direct("Txn", success=puts)
+        unused = [{"request_delete_range": {"key": b"k", "range_end": b"l"}}] * 4
+        txns = [asyncio.ensure_future(stranger("Txn", failure=unused)) for _ in range(900)]
+        await txns[0]
+        await other("Range", key=b"k0")
+        assert sum(txn.done() for txn in txns) < 800
+        await asyncio.gather(*txns)
+
+
+@story
+async def test_a_request_with_too_many_parts_is_refused(
+    members: MemberFactory, member: Member
+) -> None:
+    async with Caller(proxy_for(members, [member], "--namespace=a/")) as caller:
+        with pytest.raises(RpcError, match=errors.TooManyOps.message):
+            await caller.unary(RPCS["Txn"].path, b"\x0a\x00" * (MAX_REQUEST_PARTS + 1), timeout=60)
+
+
+@story
+async def test_clients_take_turns_with_large_messages() -> None:
+    rewriter, finished = Rewriter(), []
+
+    async def rewrite(client: str, size: int) -> None:
+        request = pb.TxnRequest.FromString(b"\x0a\x00" * size)
+        changed: list[object] = []
+        await rewriter.rewrite(parts(request), changed.append, client)
+        finished.append((client, len(changed)))
+
+    await asyncio.gather(*(rewrite("stranger", 500) for _ in range(20)), rewrite("other", 2000))
+    assert finished.index(("other", 2001)) < 10
+    assert finished.count(("stranger", 501)) == 20
+
+
+@story
+async def test_each_client_leaves_a_share_for_the_next(
+    members: MemberFactory, member: Member
+) -> None:
+    proxy = proxy_for(members, [member])
+    async with Caller(proxy) as greedy, Caller(proxy) as other:
+        stream, response = await greedy.watching(), pb.WatchResponse()
+        while not response.canceled:
+            stream.send(create_request={"key": bytes(1_000_000) + b"%d" % response.watch_id})
+            try:
+                response = await stream.next()
+            except RpcError as error:
+                response = pb.WatchResponse(canceled=True, cancel_reason=error.message)
+        assert response.cancel_reason == errors.MemoryBudgetExhausted.message
+        watch = await other.watch(b"share")
+        written = await other.put(b"share")
+        assert await watch.revisions(written) == [written]
+
+
+@story
+@pytest.mark.parametrize("is_cached", [False, True])
+async def test_large_reads_wait_for_memory(members: MemberFactory, is_cached: bool) -> None:
+    member = single(members)
+    proxy = proxy_for(members, [member], "--namespace=a/")
+    async with Caller(proxy) as caller:
+        for number in range(60):
+            await caller("Put", key=b"%02d" % number, value=bytes(1_000_000))
+        reads = [
+            caller("Range", key=b"0", range_end=b"1", serializable=is_cached) for _ in range(30)
+        ]
+        for response in await asyncio.gather(*reads):
+            assert [kv.key for kv in response.kvs] == [b"%02d" % number for number in range(10)]
+        with pytest.raises(RpcError, match=errors.ResponseExceedsBudget.message):
+            await caller("Range", key=b"0", range_end=b"9")
+
+
+@story
+async def test_the_cache_has_a_limited_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cache, "MAX_BYTES", 2500)
+    monkeypatch.setattr(cache, "LIFETIME", 3600)
+    reads = cache.Cache()
+
+    async def ask() -> bytes:
+        return bytes(1000)
+
+    for key in (b"a", b"b", b"c"):
+        assert len(await reads.read((key, ()), pb.RangeRequest(key=key), ask)) == 1000
+    assert (len(reads.entries), reads.size) == (2, 2002)
+    reads.invalidate(pb.PutRequest(key=b"a"))
+    assert (len(reads.entries), reads.size) == (1, 1001)
+
+
+@story
+async def test_a_proxy_registers_with_its_own_user(members: MemberFactory, tmp_path: Path) -> None:
+    member, password = single(members), tmp_path / "password"
+    await enable_auth(member)
+    password.write_text("secret\n")
+    flags = "--resolver-prefix=proxies", "--resolver-ttl=5", "--advertise-client-url=a:1"
+    login = "--resolver-user=root", f"--resolver-password-file={password}"
+    proxy = proxy_for(members, [member], *flags, *login, "--namespace=shop/")
+    await eventually(lambda: "registered" in proxy.log_text(), "the registration")
+    async with await log_in(member, "root") as root, await log_in(proxy, "a") as caller:
+        assert list(await root.read(b"shop/", b"shop0")) == [b"shop/proxies/a:1"]
+        assert [one.clientURLs for one in (await caller("MemberList")).members] == [["a:1"]]

@@ -1,0 +1,30 @@
+"""Each recipe is tried on each kind of server, in both forms."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from uuid import uuid4
+
+import pytest
+
+from kvorum import Client
+from tests.harness.member import Member
+from tests.harness.stores import (  # noqa: F401 - fixtures
+    store,
+    store_factory,
+    store_of_etcd35,
+    store_of_etcd37,
+    store_of_ours,
+)
+
+
+@pytest.fixture
+def db(store: Member) -> Iterator[Client]:  # noqa: F811
+    with Client(store.endpoint, timeout=30) as client:  # the machine may be busy
+        yield client
+
+
+@pytest.fixture
+def name() -> str:
+    """Of a lock, barrier or queue that no other test has."""
+    return f"test/{uuid4()}"

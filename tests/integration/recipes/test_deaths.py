@@ -1,0 +1,52 @@
+"""What a process had when it was killed goes to others, once its lease has ended."""
+
+from __future__ import annotations
+
+import subprocess
+
+import pytest
+
+from kvorum import Busy, Client
+from kvorum.recipes import Barrier, Queue, ReadWriteLock
+from tests.harness.member import Member
+from tests.harness.portable import python
+
+HOLDER = """
+import sys, threading
+from kvorum import Client
+from kvorum.recipes import Barrier, Queue, ReadWriteLock
+
+endpoint, name = sys.argv[1:]
+db = Client(endpoint)
+with ReadWriteLock(db, f"{name}/lock").write(ttl=1), Queue(db, f"{name}/queue").take(ttl=1) as job:
+    barrier = Barrier(db, f"{name}/barrier", parties=3)
+    threading.Thread(target=barrier.wait, kwargs={"ttl": 1}).start()
+    while not db.count(prefix=f"{name}/barrier/"):
+        pass
+    print(job.text, flush=True)
+    sys.stdin.read()
+"""
+
+
+def test_a_holder_dies(store: Member, db: Client, name: str) -> None:
+    lock = ReadWriteLock(db, f"{name}/lock")
+    queue = Queue(db, f"{name}/queue")
+    queue.put("mail")
+    process = subprocess.Popen(
+        [*python(HOLDER), store.endpoint, name],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+    with process:
+        assert process.stdout is not None
+        assert process.stdout.readline() == "mail\n"
+        with pytest.raises(Busy), lock.read(timeout=0):
+            raise AssertionError
+        process.kill()
+    with lock.write(timeout=20), queue.take(timeout=20) as job:
+        assert (job.text, job.attempt) == ("mail", 2)
+    while db.count(prefix=f"{name}/barrier/"):  # it has a lease of its own
+        pass
+    with pytest.raises(TimeoutError):  # the dead one does not count
+        Barrier(db, f"{name}/barrier", parties=2).wait(timeout=0.2)

@@ -1,0 +1,18 @@
+"""The fixtures under test, also where this checkout is not installed with them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from kvorum.testing.plugin import kvorum, kvorum_cluster, kvorum_factory
+from tests.harness.project import Project
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Project:
+    return Project(tmp_path)
+
+
+__all__ = ["kvorum", "kvorum_cluster", "kvorum_factory", "project"]

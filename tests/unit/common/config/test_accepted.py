@@ -1,0 +1,159 @@
+"""What a setting may look like: etcd 3.7 and Kvorum accept and refuse the same texts."""
+
+from __future__ import annotations
+
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from kvorum.common.config import ConfigError, FlagError, load
+
+NUMBERS: Final = (
+    "0 1 -1 +5 010 08 0x10 0X1F 0x 0b101 0b2 0o17 1_000 _1 1__0 1_ 1e3 1.0 1,000 -0 --5 ٣"
+    " 4294967295 4294967296 9223372036854775808 18446744073709551615 18446744073709551616"
+)
+BOOLEANS: Final = "1 0 t F TRUE tRUE False yes on 2"
+DURATIONS: Final = (
+    "0 +0 - 1 0s 1.5s -1s +1s .5s 1.s .s 1h2m3s 1h-2m 1S 1us 1µs 1μs 1d s 1m1 1h1h 1e3s 1..5s 1٣s"
+    " 2562047h 2562048h 9223372036854775807ns 9223372036854775808ns"
+)
+URLS: Final = (
+    "http://127.0.0.1:1 http://127.0.0.1 http://127.0.0.1: http://127.0.0.1:1/ http://127.0.0.1:http"
+    " http://127.0.0.1:+1 http://127.0.0.1:01 HTTP://a:1 https://a:1 ftp://a:1 //a:1 http:a:1 a:1 a"
+    " http://[::1]:1 http://[::1] http://::1:1 http://[1.2.3.4]:1 http://[::1%25lo]:1 http://[::1%lo]:1"
+    " http://:1 http://a_b:1 http://ä:1 http://a:1:2 http://%31:1 http://a%20b:1 http://a|b:1"
+    " unix://a unix:///a unix:a unixs://a:1 http://a:1,http://b:1 http://a:1,"
+)
+FLAGS: Final = {
+    "snapshot-count": [*NUMBERS.split(), "", " 5", "5 "],
+    "quota-backend-bytes": [*NUMBERS.split(), ""],
+    "max-concurrent-streams": [*NUMBERS.split(), ""],
+    "pre-vote": [*BOOLEANS.split(), "", " true"],
+    "corrupt-check-time": [*DURATIONS.split(), "", "1 s", "1s "],
+    "listen-peer-urls": [
+        *URLS.split(),
+        "",
+        "http://a b:1",
+        " http://a:1 ",
+        "http://a:1, http://b:1",
+    ],
+    "initial-cluster-state": ["new", "existing", "New", "old", ""],
+    "feature-gates": [
+        "AllAlpha=true",
+        "AllAlpha=t",
+        "AllAlpha",
+        "allalpha=true",
+        " AllAlpha = true ",
+        "",
+    ],
+}
+"""Texts for one flag of each type. What Kvorum refuses on purpose is in `test_bad_urls`."""
+
+YAML: Final = (
+    "snapshot-count: ",
+    "pre-vote: ",
+    "corrupt-check-time: ",
+    "initial-cluster-token: x",
+    "log-outputs: ",
+    "x: ",
+)
+VALUES: Final = [
+    "5",
+    "'5'",
+    "5.0",
+    "-5",
+    "0o17",
+    "0b11",
+    "1_000",
+    "1e3",
+    "true",
+    "yes",
+    "N",
+    "~",
+    "[]",
+    "[a, b]",
+    "[a b, c]",
+    "[,a]",
+    "{}",
+    "{a}",
+    "{a b: c}",
+    "a: b",
+    "- a",
+    "%a",
+    "@a",
+    "`a`",
+    "!a b",
+    "!!int '5'",
+    "!!str 5",
+    "!c {a: [1]}",
+    "*a",
+    "&a 5",
+    "'a' b",
+    '"\\x41"',
+    "1000 # c",
+    "1000\t",
+    "\t1000",
+    "<<",
+]
+FILES: Final = [
+    *(line + value for line in YAML for value in VALUES),
+    *("name: a\n---\n", "name: a\n---\nname: b", "name: a\n---\n[", "---\n---\nname: a"),
+    *(
+        "name: a\nname: b",
+        "NAME: a",
+        "name:a",
+        "name : a",
+        "? name\n: a",
+        "\tname: a",
+        "name: a\r\n",
+    ),
+]
+NOWHERE: Final = "listen-peer-urls: http://203.0.113.1:1\n"
+"""No machine has this address (RFC 5737). So an etcd that accepts a file ends when it listens."""
+
+
+def accepts(*args: str) -> bool:
+    try:
+        load(list(args), {})
+    except (ConfigError, FlagError):
+        return False
+    return True
+
+
+@pytest.mark.etcd
+@pytest.mark.parametrize("flag", FLAGS)
+def test_flags(flag: str, new_etcd: Path) -> None:
+    def etcd_accepts(arg: str) -> bool:
+        command = [new_etcd, arg, "--version"]  # flags are read before the version is printed
+        return subprocess.run(command, capture_output=True, check=False).returncode == 0
+
+    args = [f"--{flag}={text}" for text in FLAGS[flag]]
+    with ThreadPoolExecutor(2) as pool:
+        expected = dict(zip(args, pool.map(etcd_accepts, args), strict=True))
+    assert {arg: accepts(arg, "--version") for arg in args} == expected
+
+
+@pytest.mark.etcd
+def test_files(new_etcd: Path, tmp_path: Path) -> None:
+    """Kvorum may accept more: it takes a number where etcd insists on quotes, for one."""
+
+    def etcd_accepts(path: Path) -> bool:
+        command = [new_etcd, f"--config-file={path}"]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+        return "cannot assign requested address" in done.stderr + done.stdout
+
+    paths = [tmp_path / f"{number}.yaml" for number in range(len(FILES))]
+    for path, text in zip(paths, FILES, strict=True):
+        path.write_text(NOWHERE + text)
+    with ThreadPoolExecutor(2) as pool:
+        expected = list(pool.map(etcd_accepts, paths))
+    assert sum(expected) > len(FILES) / 3, "etcd has ended for another reason"
+    refused = [
+        text
+        for text, path, good in zip(FILES, paths, expected, strict=True)
+        if good and not accepts(f"--config-file={path}")
+    ]
+    assert refused == []
