@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Final
 
-from kvorum.common import errors
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.testing.history import Compare, Delete, Get, Operation, Put, Request, Txn
+from kvorum.testing.history import Get, Operation, Request
 from sim import words
 from sim.calls import ClientCall, Outcome
+from sim.workload import (
+    NO_EFFECT,
+    RequestGenerator,
+)
 
 if TYPE_CHECKING:
     from sim.cluster import Cluster
@@ -18,22 +21,8 @@ if TYPE_CHECKING:
     from sim.plan import Plan
 
 TIMEOUT: Final = 3.0
-RELATIONS: Final[list[Literal["<", ">", "="]]] = ["<", ">", "="]
 RETRY: Final = 0.1
 """Seconds until a client looks again for a member that serves."""
-
-_REFUSALS: Final = frozenset(
-    each.message
-    for each in (
-        errors.KeyNotFound,
-        errors.LeaseNotFound,
-        errors.Compacted,
-        errors.FutureRev,
-        errors.NotSupportedForLearner,
-        errors.RequestTooManyRequests,
-    )
-)
-"""Answers which say that a request had no effect and never will."""
 
 
 class Records:
@@ -118,7 +107,7 @@ class Caller:
 
     def _take(self, request: Request, start: float, outcome: Outcome) -> Operation | None:
         if outcome.code:
-            if isinstance(request, Get) or (outcome.by_server and outcome.error in _REFUSALS):
+            if isinstance(request, Get) or (outcome.by_server and outcome.error in NO_EFFECT):
                 return None
             operation = Operation(self.name, request, start, self.world.now)
         else:
@@ -129,21 +118,17 @@ class Caller:
 
 
 class KVClient:
-    """Asks for this and that until it is stopped, some things at a time. Keys are few, so
-    that clients meet; values are never written twice, so that it is plain which write a read has
-    seen."""
+    """Sends requests until it is stopped, sometimes several at once."""
 
     def __init__(self, caller: Caller, plan: Plan, values: Callable[[], bytes]) -> None:
         self.stopped = False
         self.busy = 0
         self._window = plan.window
-        self._only_reads = caller.random.random() < 0.3
         self._caller = caller
         self._random = caller.random
-        self._keys = [b"k%02d" % number for number in range(plan.keys)]
         self._think = plan.think
-        self._value = values
-        self._seen: dict[bytes, int] = {}  # mod revisions, for transactions that may succeed
+        only_reads = caller.random.random() < 0.3
+        self._requests = RequestGenerator(caller.random, plan.keys, values, only_reads=only_reads)
 
     def start(self) -> None:
         self._pause()
@@ -159,67 +144,14 @@ class KVClient:
         # Mostly one thing at a time, sometimes all that it may ask for.
         self.busy = 1 if self._random.random() < 0.8 else self._random.randint(1, self._window)
         for _ in range(self.busy):
-            self._caller.ask(self._request(), self._answered)
+            self._caller.ask(self._requests.next(self._caller.records.revision), self._answered)
 
     def _answered(self, operation: Operation | None) -> None:
         self.busy -= 1
         if operation is not None:
-            self._remember(operation)
+            self._requests.remember(operation)
         if not self.busy:
             self._pause()
-
-    def _remember(self, operation: Operation) -> None:
-        result = operation.result
-        if result is None:
-            return
-        for kv in getattr(result, "kvs", ()):
-            self._seen[kv.key] = kv.mod
-        if isinstance(operation.request, Put):
-            self._seen[operation.request.key] = result.revision
-
-    def _request(self) -> Request:
-        random = self._random
-        key = random.choice(self._keys)
-        dice = random.uniform(0.35, 0.65) if self._only_reads else random.random()
-        if dice < 0.35:
-            return Put(key, self._value(), prev=random.random() < 0.2)
-        if dice < 0.6:
-            return self._get(key)
-        if dice < 0.7:
-            return self._stale_get(key)
-        if dice < 0.76:
-            return Delete(key, prev=random.random() < 0.3)
-        if dice < 0.78:
-            return Delete(key, random.choice(self._keys) + b"~")
-        return self._txn(key)
-
-    def _get(self, key: bytes) -> Get:
-        if self._random.random() < 0.2:
-            return Get(b"k", b"l", limit=self._random.choice([0, 0, 2]))
-        return Get(key)
-
-    def _stale_get(self, key: bytes) -> Get:
-        newest = self._caller.records.revision
-        if newest > 1 and self._random.random() < 0.3:
-            return Get(key, revision=self._random.randint(max(1, newest - 20), newest))
-        return Get(key, b"l" if self._random.random() < 0.2 else b"", serializable=True)
-
-    def _txn(self, key: bytes) -> Txn:
-        random = self._random
-        other = random.choice(self._keys)
-        compares = [Compare(key, "mod", "=", self._seen.get(key, 0))]
-        if random.random() < 0.3:
-            compares = [Compare(key, "version", random.choice(RELATIONS), random.randint(0, 3))]
-        success: list[Request] = [Put(key, self._value(), prev=random.random() < 0.3)]
-        if other != key:
-            more: list[Request] = [Put(other, self._value()), Delete(other), Get(other)]
-            success.append(random.choice(more))
-        whole = self._random.random() < 0.3  # long for a simulated member: it is read afterwards
-        success.append(Get(b"k", b"l") if whole else Get(key))
-        failure: list[Request] = [Get(key)]
-        if random.random() < 0.2:
-            failure = [Put(key, self._value()), Get(other)]
-        return Txn(tuple(compares), tuple(success), tuple(failure))
 
 
 class Compactor:

@@ -61,8 +61,10 @@ class Member:
         self.log_path = folder / "server.log"
         self.client_port = free_port()
         self.peer_port = free_port()
-        self.initial = ""
-        """``--initial-cluster``; empty for a cluster of this one alone."""
+        self.initial: str | None = ""
+        """``--initial-cluster``. Empty for a single member, and None to omit the flag."""
+        self.peer_scheme = "http"
+        self.paused = False
         self.process: subprocess.Popen[bytes] | Forked | None = None
         folder.mkdir(parents=True, exist_ok=True)
 
@@ -72,14 +74,19 @@ class Member:
 
     @property
     def peer_url(self) -> str:
-        return f"http://127.0.0.1:{self.peer_port}"
+        return f"{self.peer_scheme}://127.0.0.1:{self.peer_port}"
 
     @property
     def running(self) -> bool:
         return self.process is not None and self.process.poll() is None
 
+    @property
+    def serving(self) -> bool:
+        return self.running and not self.paused
+
     def command(self) -> list[str]:
         client, peer = f"http://{self.endpoint}", self.peer_url
+        initial = self.initial or f"{self.name}={peer}"
         return [
             str(self.binary),
             f"--name={self.name}",
@@ -88,7 +95,7 @@ class Member:
             f"--advertise-client-urls={client}",
             f"--listen-peer-urls={peer}",
             f"--initial-advertise-peer-urls={peer}",
-            f"--initial-cluster={self.initial or f'{self.name}={peer}'}",
+            *([] if self.initial is None else [f"--initial-cluster={initial}"]),
             *self.flags,
         ]
 
@@ -110,6 +117,7 @@ class Member:
         sources are tested, and whether compiled.
         """
         assert not self.running, f"{self.name} runs already"
+        self.paused = False
         names = ("PATH", "PYTHONPATH", "KVORUM_PLAIN")
         kept = {name: os.environ[name] for name in names if name in os.environ}
         own = self.env | dict(extra_env or {})
@@ -160,6 +168,16 @@ class Member:
         """The exit code (negative: ended by that signal)."""
         assert self.process is not None
         return ended(self.process, timeout)
+
+    def pause(self) -> None:
+        assert self.process is not None
+        self.paused = True
+        self.process.send_signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        assert self.process is not None
+        self.process.send_signal(signal.SIGCONT)
+        self.paused = False
 
     def stop(self) -> int:
         """SIGTERM, and wait for the end."""
@@ -216,22 +234,6 @@ class Member:
         """The storage engine's file: etcd's ``db``, Kvorum's ``kvorum.mdb``."""
         ours = self.snap_dir() / "kvorum.mdb"
         return ours if ours.exists() else self.snap_dir() / "db"
-
-
-def start_all(members: Sequence[Member]) -> None:
-    """Start them together, and return once all are healthy."""
-    for member in members:
-        member.spawn()
-    for member in members:
-        member.wait_ready()
-
-
-def start_cluster(members: Sequence[Member], *flags: str) -> None:
-    """As `start_all`, as one new cluster."""
-    peers = ",".join(f"{one.name}={one.peer_url}" for one in members)
-    for member in members:
-        member.flags += [*flags, f"--initial-cluster={peers}"]
-    start_all(members)
 
 
 class MemberFactory:

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import grpc
 
 from kvorum.common.pb import etcdserverpb as pb
+from kvorum.common.pb import v3lockpb
 
 _OPTIONS = [
     ("grpc.max_receive_message_length", -1),
@@ -69,6 +70,18 @@ STATUS = rpc_of("Maintenance", "Status")
 DEFRAGMENT = rpc_of("Maintenance", "Defragment")
 ALARM = rpc_of("Maintenance", "Alarm")
 MEMBER_LIST = rpc_of("Cluster", "MemberList")
+MOVE_LEADER = rpc_of("Maintenance", "MoveLeader")
+DOWNGRADE = rpc_of("Maintenance", "Downgrade")
+HASH = rpc_of("Maintenance", "Hash")
+MEMBER_ADD = rpc_of("Cluster", "MemberAdd")
+MEMBER_REMOVE = rpc_of("Cluster", "MemberRemove")
+MEMBER_UPDATE = rpc_of("Cluster", "MemberUpdate")
+MEMBER_PROMOTE = rpc_of("Cluster", "MemberPromote")
+AUTH_ENABLE = rpc_of("Auth", "AuthEnable")
+AUTHENTICATE = rpc_of("Auth", "Authenticate")
+ROLE_ADD = rpc_of("Auth", "RoleAdd", "AuthRoleAdd")
+LOCK = Rpc("/v3lockpb.Lock/Lock", v3lockpb.LockRequest, v3lockpb.LockResponse)
+UNLOCK = Rpc("/v3lockpb.Lock/Unlock", v3lockpb.UnlockRequest, v3lockpb.UnlockResponse)
 
 BY_PATH = {each.path: each for each in tuple(globals().values()) if isinstance(each, Rpc)}
 WATCH_PATH = "/etcdserverpb.Watch/Watch"

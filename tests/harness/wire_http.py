@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from kvorum.common.h2.server.http import HttpRequest, HttpResponse
 
 if TYPE_CHECKING:
-    from tests.harness.cluster import Node, TestCluster
+    from tests.harness.inprocess_cluster import Node, TestCluster
 
 
 class WireReply(NamedTuple):

@@ -15,7 +15,8 @@ import pytest
 
 from kvorum.common.pb import etcdserverpb as pb
 from tests.harness.binaries import Binaries, etcd_version
-from tests.harness.member import Member, MemberFactory, start_all
+from tests.harness.cluster import start_all
+from tests.harness.member import Member, MemberFactory
 from tests.harness.need import need
 from tests.harness.rpc import (
     DELETE_RANGE,

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from tests.harness.binaries import Binaries
+from tests.harness.cluster import assert_same_state, id_of
 from tests.harness.cluster_ctl import ClusterPair, ClusterSide
 from tests.harness.ctl import run
 from tests.harness.member import MemberFactory
-from tests.harness.wait import wait_for
 from tests.interop.stories import SAME_MEMBER, STATUS_NUMBERS
 
 _RETRIES = (r"(^\{.*\n)*",)
@@ -28,12 +28,9 @@ def pair(
     sides = []
     for binary in (reference.etcd, kvorum):
         folder = tmp_path_factory.mktemp(binary.name)
-        side = ClusterSide(reference.etcdctl, None, folder)  # type: ignore[arg-type]
-        side.binary, side.make = binary, module_members
-        side.begin("abc")
+        side = ClusterSide(module_members, binary, reference.etcdctl, folder)
+        side.start("abc")
         sides.append(side)
-    for side in sides:
-        side.wait_ready()
         side.lead("a")
     return ClusterPair(*sides)
 
@@ -59,7 +56,7 @@ def test_what_all_members_say(led_by_a: ClusterPair) -> None:
         run("@a", "defrag", "--cluster", unordered=True),
     )
     for side in led_by_a.sides:
-        assert wait_for(side.same_state, "all members to hold the same")
+        assert_same_state(side.members.values())
 
 
 def test_a_member_learns_votes_moves_and_goes(led_by_a: ClusterPair) -> None:
@@ -75,7 +72,6 @@ def test_a_member_learns_votes_moves_and_goes(led_by_a: ClusterPair) -> None:
         run("@c", "member", "list", "-w", "table", unordered=True),
     )
     pair.each(lambda side: side.join("d"))
-    pair.each(lambda side: side.wait_ready_learner("d"))
     pair.play(
         run("@d", "get", "foo", "--consistency=s"),
         run("@d", "get", "foo", blind=_RETRIES),
@@ -110,7 +106,7 @@ def test_a_member_that_lost_its_disk_is_removed_and_added_again(led_by_a: Cluste
     pair = led_by_a
     for number in range(20):
         pair.play(run("@a", "put", f"wiped/{number % 7}", str(number)))
-    pair.each(lambda side: side.saved.update(b=f"{side.ids()['b']:x}"))
+    pair.each(lambda side: side.saved.update(b=f"{id_of(side.members['b']):x}"))
     pair.each(lambda side: side.wipe("b"))
     pair.play(run("@c", "put", "wiped", "without b"))
     pair.settle(run("@a", "member", "remove", "{b}"))
@@ -126,4 +122,4 @@ def test_a_member_that_lost_its_disk_is_removed_and_added_again(led_by_a: Cluste
         run("@a,b,c", "endpoint", "health", unordered=True),
     )
     for side in pair.sides:
-        assert wait_for(side.same_state, "all members to hold the same")
+        assert_same_state(side.members.values())

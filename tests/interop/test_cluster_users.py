@@ -89,12 +89,10 @@ def test_etcdctl_prints_what_it_prints_for_etcds(
     flags = tls_flags(authority) if by == "certificate" else []
     sides = []
     for name, ours in (("old", new_etcd), ("new", kvorum)):
-        side = CertifiedSide(reference.etcdctl, None, tmp_path / name)  # type: ignore[arg-type]
-        side.binary, side.make, side.tls_flags = ours, members, flags
-        side.begin("abc", b=new_etcd)
+        side = CertifiedSide(members, ours, reference.etcdctl, tmp_path / name)
+        side.tls_flags = flags
+        side.start("abc", b=new_etcd)
         sides.append(side)
-    for side in sides:
-        side.wait_ready()
     pair = ClusterPair(*sides)
     steps = AUTH if by == "password" else by_certificate(authority)
     for number, step in enumerate(steps):

@@ -9,10 +9,10 @@ import pytest
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb.wire import delimited
 from tests.harness.binaries import Binaries
+from tests.harness.cluster import assert_same_state
 from tests.harness.cluster_ctl import ClusterSide
 from tests.harness.member import MemberFactory
 from tests.harness.rpc import PUT, TXN, Client
-from tests.harness.wait import wait_for
 
 GROUPS = b"\x7b" * 200 + b"\x7c" * 200
 LONG_TAG = b"\xf8" + b"\x80" * 8 + b"\0\1"
@@ -56,19 +56,17 @@ def test_our_members_apply_all_that_etcds_log(
     members: MemberFactory, reference: Binaries, kvorum: Path, tmp_path: Path, leader: str
 ) -> None:
     """Ours is a; at last it makes its database again from the log alone."""
-    side = ClusterSide(reference.etcdctl, None, tmp_path)  # type: ignore[arg-type]
-    side.binary, side.make = kvorum, members
-    side.begin("ab", b=reference.etcd)
-    side.wait_ready()
+    side = ClusterSide(members, kvorum, reference.etcdctl, tmp_path)
+    side.start("ab", b=reference.etcd)
     side.lead(leader)
     with Client(side.members["b"].endpoint).wait_connected() as client:
         for path, message in ENTRIES:
             reply = client.raw(path, message, timeout=20)
             assert reply.ok or "Auth/" in path, (path, reply)
-    assert wait_for(side.same_state, "both members to hold the same")
+    assert_same_state(side.members.values())
     ours = side.members["a"]
     ours.stop()
     ours.database().unlink()
     ours.spawn()
     side.wait_ready()
-    assert wait_for(side.same_state, "both members to hold the same again")
+    assert_same_state(side.members.values())

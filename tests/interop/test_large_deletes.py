@@ -9,7 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from kvorum.member.api.rpc.large_deletes import PACED_KEYS
-from tests.harness.member import Member, MemberFactory, start_cluster
+from tests.harness.cluster import start_cluster
+from tests.harness.member import Member, MemberFactory
 from tests.harness.rpc import DELETE_RANGE, HASH_KV, PUT, RANGE, TXN, Client, RpcFailed
 from tests.harness.wait import wait_for
 

@@ -9,24 +9,29 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import v3electionpb as electionpb
-from kvorum.common.pb import v3lockpb as lockpb
 from tests.harness.binaries import Binaries
 from tests.harness.cluster_ctl import ClusterSide
-from tests.harness.member import MemberFactory
-from tests.harness.rpc import LEASE_GRANT, LEASE_REVOKE, RANGE, Client, Reply, Rpc, RpcFailed
+from tests.harness.rpc import (
+    LEASE_GRANT,
+    LEASE_REVOKE,
+    LOCK,
+    RANGE,
+    UNLOCK,
+    Client,
+    Reply,
+    Rpc,
+    RpcFailed,
+)
 from tests.harness.wait import wait_for
 
 CLIENTS = 10
 ROUNDS = 3
-LOCK = Rpc("/v3lockpb.Lock/Lock", lockpb.LockRequest, lockpb.LockResponse)
-UNLOCK = Rpc("/v3lockpb.Lock/Unlock", lockpb.UnlockRequest, lockpb.UnlockResponse)
 CAMPAIGN = Rpc(
     "/v3electionpb.Election/Campaign", electionpb.CampaignRequest, electionpb.CampaignResponse
 )
@@ -38,16 +43,6 @@ class Turn(NamedTuple):
 
     key: bytes
     give_back: Callable[[], object]
-
-
-@pytest.fixture
-def mixed(members: MemberFactory, reference: Binaries, kvorum: Path, tmp_path: Path) -> ClusterSide:
-    """Two of ours, a and c, and one of etcd's, b."""
-    side = ClusterSide(reference.etcdctl, None, tmp_path)  # type: ignore[arg-type]
-    side.binary, side.make = kvorum, members
-    side.begin("abc", b=reference.etcd)
-    side.wait_ready()
-    return side
 
 
 class Contest:

@@ -5,27 +5,17 @@ from __future__ import annotations
 
 import http.client
 import json
-from pathlib import Path
 
 import grpc
 import pytest
 
 from kvorum.common.pb import insightpb as pb
 from tests.harness.binaries import Binaries
+from tests.harness.cluster import assert_same_state, id_of
 from tests.harness.cluster_ctl import ClusterSide
 from tests.harness.ctl import Run, run
-from tests.harness.member import Member, MemberFactory
+from tests.harness.member import Member
 from tests.harness.wait import wait_for
-
-
-@pytest.fixture
-def mixed(members: MemberFactory, reference: Binaries, kvorum: Path, tmp_path: Path) -> ClusterSide:
-    """Two of ours, a and c, and one of etcd's, b."""
-    side = ClusterSide(reference.etcdctl, None, tmp_path)  # type: ignore[arg-type]
-    side.binary, side.make = kvorum, members
-    side.begin("abc", b=reference.etcd)
-    side.wait_ready()
-    return side
 
 
 def versions(member: Member) -> dict[str, str]:
@@ -71,7 +61,7 @@ def test_leases_and_versions_with_leaders_of_both_kinds(mixed: ClusterSide) -> N
         ]
         assert all("granted with TTL" in text and "keys([k])" in text for text in times), times
         well(mixed, run("@c", "lease", "revoke", "{lease}"))
-        assert wait_for(mixed.same_state, "all members to hold the same")
+        assert_same_state(mixed.members.values())
         wait_versions(mixed, "abc", "3.5.0")
 
 
@@ -87,7 +77,6 @@ def test_members_of_both_kinds_come_and_go(
         add = ("member", "add", name, "--learner", f"--peer-urls={{{name}_url}}")
         well(mixed, run(asked, *add, save=name))
         mixed.join(name)
-        mixed.wait_ready_learner(name)
         well(
             mixed,
             run(asked, "member", "promote", f"{{{name}}}"),
@@ -96,7 +85,7 @@ def test_members_of_both_kinds_come_and_go(
         )
         refused = mixed.settle(run(asked, "member", "promote", f"{{{name}}}"))
         assert "can only promote a learner member" in refused.stderr
-        assert wait_for(mixed.same_state, "all members to hold the same")
+        assert_same_state(mixed.members.values())
         well(mixed, run("@c", "member", "remove", f"{{{name}}}"))
         assert mixed.members[name].wait_exit() == 0
     lists = {mixed.play(run(f"@{name}", "member", "list"))[0].stdout for name in "abc"}
@@ -106,7 +95,7 @@ def test_members_of_both_kinds_come_and_go(
 def test_the_version_rises_when_the_last_old_member_has_gone(mixed: ClusterSide) -> None:
     wait_versions(mixed, "abc", "3.5.0")
     mixed.lead("a")
-    mixed.saved["b"] = f"{mixed.ids()['b']:x}"
+    mixed.saved["b"] = f"{id_of(mixed.members['b']):x}"
     well(mixed, run("@a", "member", "remove", "{b}"))
     assert mixed.members["b"].wait_exit() == 0
     wait_versions(mixed, "ac", "3.7.0")

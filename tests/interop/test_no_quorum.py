@@ -15,7 +15,8 @@ import pytest
 
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.api.methods import METHODS, MethodKind
-from tests.harness.member import Member, MemberFactory, start_cluster
+from tests.harness.cluster import start_cluster
+from tests.harness.member import Member, MemberFactory
 from tests.harness.rpc import STATUS, Client
 from tests.harness.wait import wait_for
 

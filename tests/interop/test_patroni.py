@@ -17,10 +17,9 @@ from typing import Any
 
 import pytest
 
-from tests.harness.binaries import Binaries
 from tests.harness.cached import environment
-from tests.harness.cluster_ctl import ClusterSide
-from tests.harness.member import MemberFactory
+from tests.harness.cluster import move_leader, start_cluster
+from tests.harness.member import Member, MemberFactory
 from tests.harness.need import need
 from tests.harness.ports import free_port
 from tests.harness.project import ROOT
@@ -143,18 +142,12 @@ class Shop:
 
 
 @pytest.fixture
-def cluster(
-    members: MemberFactory, reference: Binaries, kvorum: Path, tmp_path: Path
-) -> ClusterSide:
-    side = ClusterSide(reference.etcdctl, None, tmp_path)  # type: ignore[arg-type]
-    side.binary, side.make = kvorum, members
-    side.begin("abc")
-    side.wait_ready()
-    return side
+def cluster(members: MemberFactory, kvorum: Path) -> list[Member]:
+    return start_cluster([members(kvorum, name=name) for name in "abc"])
 
 
 @pytest.fixture
-def shop(cluster: ClusterSide, tmp_path: Path) -> Iterator[Shop]:
+def shop(cluster: list[Member], tmp_path: Path) -> Iterator[Shop]:
     postgres = postgres_folder()
     need(postgres is not None, "there is no PostgreSQL (Debian package postgresql)")
     programs, why = environment(REQUIREMENTS)
@@ -164,7 +157,7 @@ def shop(cluster: ClusterSide, tmp_path: Path) -> Iterator[Shop]:
     made = Shop(tmp_path, postgres)
     try:
         for node in made.nodes:
-            node.start(programs / "patroni", [each.endpoint for each in cluster.members.values()])
+            node.start(programs / "patroni", [each.endpoint for each in cluster])
         yield made
     finally:
         for node in made.nodes:
@@ -172,24 +165,26 @@ def shop(cluster: ClusterSide, tmp_path: Path) -> Iterator[Shop]:
             print(node.log.read_text()[-5000:])
 
 
-def test_an_outage_and_a_failover(cluster: ClusterSide, shop: Shop) -> None:
+def test_an_outage_and_a_failover(cluster: list[Member], shop: Shop) -> None:
     primary, replica = wait_for(shop.roles, "a primary and its replica", timeout=60)
     assert shop.sql("create table orders (number int)")
 
-    cluster.lead("b")
-    cluster.members["b"].kill()
+    move_leader(cluster, cluster[1])
+    cluster[1].kill()
     outage = time.time()
 
     def outlived() -> bool:
         """Whether the primary holds an office that was renewed since: the one it had has ended."""
         state = primary.ask("primary")
         assert state is not None, "the primary has given up"
+        if "timeline" not in state:
+            return False  # Patroni's query has timed out, so PostgreSQL's state is unknown
         assert state["timeline"] == 1, "there was another one meanwhile"
         return bool(state["dcs_last_seen"] > outage + LEASE_SECONDS)
 
     assert shop.sql("insert into orders values (1)")
     wait_for(outlived, "the primary to outlive its lease", timeout=40, every=0.5)
-    cluster.members["b"].start()
+    cluster[1].start()
 
     assert wait_for(shop.roles, "the replica to have all") == (primary, replica)
     assert shop.sql("insert into orders values (2)")

@@ -20,7 +20,8 @@ import pytest
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.proxy.messages import parts
 from tests.harness.binaries import Binaries
-from tests.harness.member import QUICK, Member, MemberFactory, start_all
+from tests.harness.cluster import start_all
+from tests.harness.member import QUICK, Member, MemberFactory
 from tests.harness.need import allow
 from tests.harness.rpc import HASH_KV, MEMBER_LIST, PUT, RANGE, TXN, Client, Reply
 from tests.harness.seeds import session_seed

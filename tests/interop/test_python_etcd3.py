@@ -15,7 +15,8 @@ import pytest
 
 from tests.harness.binaries import Binaries
 from tests.harness.cached import alone_in, environment
-from tests.harness.member import Member, MemberFactory, start_cluster
+from tests.harness.cluster import start_cluster
+from tests.harness.member import Member, MemberFactory
 from tests.harness.need import allow, need
 from tests.harness.project import ROOT
 

@@ -14,7 +14,6 @@ import google_crc32c
 import pytest
 
 from kvorum.common.bolt.reader import BoltFile
-from kvorum.common.pb import etcdserverpb as pb
 from tests.harness.binaries import Binaries
 from tests.harness.embedded import op
 from tests.harness.member import Member, MemberFactory
@@ -25,15 +24,14 @@ from tests.harness.rpc import (
     LEASE_GRANT,
     LEASE_LEASES,
     LEASE_TTL,
+    MEMBER_ADD,
     PUT,
     RANGE,
     STATUS,
     TXN,
     Client,
-    Rpc,
 )
 
-MEMBER_ADD = Rpc("/etcdserverpb.Cluster/MemberAdd", pb.MemberAddRequest, pb.MemberAddResponse)
 ALL = {"key": b"\0", "range_end": b"\0"}
 LEASE = 0x5A4AA206751F080E
 FLAGS = ["--heartbeat-interval=10", "--election-timeout=100", "--unsafe-no-fsync"]

@@ -22,9 +22,10 @@ from kvorum.embed import Member
 from kvorum.member.server.errors import DamagedDatabase
 from kvorum.member.wal.errors import SegmentLocked
 from tests.harness.binaries import Binaries
+from tests.harness.cluster import start_cluster
 from tests.harness.embedded import Client, config_of, member_on, op, status, story
 from tests.harness.loops import until
-from tests.harness.member import QUICK, MemberFactory, start_cluster
+from tests.harness.member import QUICK, MemberFactory
 from tests.harness.member import Member as EtcdMember
 from tests.harness.rpc import (
     COMPACT,

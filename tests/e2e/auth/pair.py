@@ -15,7 +15,8 @@ from kvorum.member.api.methods import METHODS, MethodKind
 from tests.e2e.auth.cases import GRANTS, PASSWORD, USERS, Case
 from tests.harness.binaries import etcd_version
 from tests.harness.certificates import Authority
-from tests.harness.member import Member, MemberFactory, start_all
+from tests.harness.cluster import start_all
+from tests.harness.member import Member, MemberFactory
 from tests.harness.rpc import Client, Reply
 
 FLAGS: Final = ["--bcrypt-cost=4", "--unsafe-no-fsync", "--log-level=error"]

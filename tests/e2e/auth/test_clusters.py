@@ -8,7 +8,8 @@ from pathlib import Path
 from tests.e2e.auth.cases import Case, Cases
 from tests.e2e.auth.pair import FLAGS, Asked
 from tests.e2e.auth.test_like_etcd import CASES, EVERYBODY, STRANGERS
-from tests.harness.member import MemberFactory, start_cluster
+from tests.harness.cluster import start_cluster
+from tests.harness.member import MemberFactory
 from tests.harness.rpc import HASH_KV, STATUS
 from tests.harness.wait import wait_for
 

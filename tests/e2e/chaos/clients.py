@@ -7,29 +7,21 @@ from collections.abc import Sequence
 from random import Random
 from typing import Final
 
-from kvorum.common import errors
 from kvorum.common.errors import Code
 from kvorum.common.h2.core import RpcError
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.testing.history import Compare, Delete, Get, Operation, Put, Request, Txn
+from kvorum.testing.history import Get, Operation, Request
 from sim import words
+from sim.workload import (
+    NO_EFFECT,
+    RequestGenerator,
+)
 from tests.e2e.chaos.members import ChaosMember
 from tests.harness.channels import Channel
 
 TIMEOUT: Final = 3.0
 PATIENCE: Final = 0.05
 """Seconds until a client that was refused looks for another member."""
-
-_NO_EFFECT: Final = frozenset(
-    each.message
-    for each in (
-        errors.KeyNotFound,
-        errors.Compacted,
-        errors.FutureRev,
-        errors.NotSupportedForLearner,
-        errors.RequestTooManyRequests,
-    )
-)
 
 
 class Records:
@@ -103,8 +95,7 @@ class Connections:
 
 
 class Client:
-    """Asks for this and that until it is stopped, one thing after the other. Values are never
-    written twice, so that it is plain which write a read has seen."""
+    """Sends one request after the other until it is stopped."""
 
     def __init__(
         self, name: str, members: Sequence[ChaosMember], records: Records, chance: Random, keys: int
@@ -115,14 +106,13 @@ class Client:
         self._records = records
         self._chance = chance
         self._connections = Connections(members, chance)
-        self._keys = [b"k%02d" % number for number in range(keys)]
-        self._seen: dict[bytes, int] = {}  # mod revisions, for transactions that may succeed
+        self._requests = RequestGenerator(chance, keys, self._value)
         self._written = 0
 
     async def run(self) -> None:
         try:
             while not self.stopped:
-                await self._ask(self._request())
+                await self._ask(self._requests.next())
                 await asyncio.sleep(self._chance.expovariate(1 / self.think))
         finally:
             await self._connections.close()
@@ -141,48 +131,14 @@ class Client:
             self._connections.move()
             await asyncio.sleep(PATIENCE)
             return
-        result = words.decode(request, answer)
-        self._records.add(Operation(self.name, request, start, loop.time(), result))
-        for kv in getattr(result, "kvs", ()):
-            self._seen[kv.key] = kv.mod
-        if isinstance(request, Put):
-            self._seen[request.key] = result.revision
+        operation = Operation(self.name, request, start, loop.time(), words.decode(request, answer))
+        self._records.add(operation)
+        self._requests.remember(operation)
 
     def _value(self) -> bytes:
         self._written += 1
         padding = self._chance.choice([0, 0, 20, 200])
         return f"{self.name}.{self._written}.".encode() + b"x" * padding
-
-    def _request(self) -> Request:
-        chance = self._chance
-        key = chance.choice(self._keys)
-        dice = chance.random()
-        if dice < 0.4:
-            return Put(key, self._value(), prev=chance.random() < 0.2)
-        if dice < 0.6:
-            return Get(b"k", b"l") if chance.random() < 0.1 else Get(key)
-        if dice < 0.72:
-            return Get(key, b"l" if chance.random() < 0.2 else b"", serializable=True)
-        if dice < 0.78:
-            return Delete(key, prev=chance.random() < 0.3)
-        if dice < 0.80:
-            return Delete(key, chance.choice(self._keys) + b"~")
-        return self._txn(key)
-
-    def _txn(self, key: bytes) -> Txn:
-        chance = self._chance
-        other = chance.choice(self._keys)
-        compares = [Compare(key, "mod", "=", self._seen.get(key, 0))]
-        if chance.random() < 0.3:
-            compares = [Compare(key, "version", chance.choice("<>="), chance.randint(0, 3))]
-        success: list[Request] = [Put(key, self._value(), prev=chance.random() < 0.3)]
-        if other != key:
-            success.append(chance.choice([Put(other, self._value()), Delete(other), Get(other)]))
-        success.append(Get(key))
-        failure: list[Request] = [Get(key)]
-        if chance.random() < 0.2:
-            failure = [Put(key, self._value()), Get(other)]
-        return Txn(tuple(compares), tuple(success), tuple(failure))
 
 
 class Compactor:
@@ -222,6 +178,6 @@ class Compactor:
 
 def _was_not_done(error: RpcError) -> bool:
     """Whether the error says for certain that a write had no effect, and never will."""
-    if error.message in _NO_EFFECT:
+    if error.message in NO_EFFECT:
         return True
     return error.message.startswith("cannot connect to ") or "Connection refused" in error.message

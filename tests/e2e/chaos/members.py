@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import http.client
-import signal
 import time
 from collections import deque
 from collections.abc import Mapping, Sequence
@@ -40,7 +39,6 @@ class ChaosMember(Member):
         super().__init__(binary, folder, flags=flags, env=env, name=name)
         self.number = number
         self.place = place
-        self.paused = False
         self.failpoint_port = 0
         self.life: Life = deque(maxlen=LIFE)
         self._log_start = 0
@@ -57,10 +55,6 @@ class ChaosMember(Member):
     @property
     def peer_url(self) -> str:
         return f"http://{self.place.peer if self.place else '127.0.0.1'}:{self.peer_port}"
-
-    @property
-    def serving(self) -> bool:
-        return self.running and not self.paused
 
     def command(self) -> list[str]:
         words = super().command()
@@ -91,16 +85,12 @@ class ChaosMember(Member):
         self.life.append((time.monotonic(), what))
 
     def pause(self) -> None:
-        assert self.process is not None
-        self.paused = True
-        self._lived("stands still")
-        self.process.send_signal(signal.SIGSTOP)
+        self._lived("is paused")
+        super().pause()
 
     def resume(self) -> None:
-        assert self.process is not None
-        self._lived("goes on")
-        self.process.send_signal(signal.SIGCONT)
-        self.paused = False
+        self._lived("is resumed")
+        super().resume()
 
     def crash(self) -> int:
         """SIGKILL, also of one that is paused."""

@@ -7,12 +7,11 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Final
 
-from kvorum.common.pb import etcdserverpb as pb
 from tests.e2e.chaos.cluster import Cluster
 from tests.e2e.chaos.members import ChaosMember
 from tests.e2e.chaos.replacing import replace
 from tests.harness.network import Network, both_ways
-from tests.harness.rpc import DEFRAGMENT, Rpc
+from tests.harness.rpc import DEFRAGMENT, MOVE_LEADER
 
 POINTS: Final = (
     "raftBeforeSave",
@@ -34,9 +33,6 @@ POINTS: Final = (
     "beforeSendWatchResponse",
 )
 
-MOVE_LEADER: Final = Rpc(
-    "/etcdserverpb.Maintenance/MoveLeader", pb.MoveLeaderRequest, pb.MoveLeaderResponse
-)
 Disturbance = Callable[["Nemesis"], Awaitable[None]]
 
 

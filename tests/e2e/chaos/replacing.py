@@ -7,14 +7,10 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from kvorum.common.pb import etcdserverpb as pb
 from tests.e2e.chaos.cluster import POLL, Cluster, flags_for
 from tests.e2e.chaos.members import ChaosMember
-from tests.harness.rpc import STATUS, Rpc
+from tests.harness.rpc import MEMBER_ADD, MEMBER_REMOVE, MOVE_LEADER, STATUS, Rpc
 
-_ADD = Rpc("/etcdserverpb.Cluster/MemberAdd", pb.MemberAddRequest, pb.MemberAddResponse)
-_REMOVE = Rpc("/etcdserverpb.Cluster/MemberRemove", pb.MemberRemoveRequest, pb.MemberRemoveResponse)
-_MOVE = Rpc("/etcdserverpb.Maintenance/MoveLeader", pb.MoveLeaderRequest, pb.MoveLeaderResponse)
 _TRIES = 30
 
 
@@ -29,10 +25,10 @@ async def take_over(cluster: Cluster, member: ChaosMember, binary: Path) -> None
 async def replace(cluster: Cluster, member: ChaosMember, binary: Path) -> None:
     """The member is removed, and another program takes its place, with nothing on disk."""
     other = next(each for each in cluster.serving if each is not member)
-    await until_granted(other, _REMOVE, ID=cluster.ids[member.name])
+    await until_granted(other, MEMBER_REMOVE, ID=cluster.ids[member.name])
     await asyncio.to_thread(member.wait_exit)
     shutil.rmtree(member.data_dir)
-    await until_granted(other, _ADD, peerURLs=[member.peer_url])
+    await until_granted(other, MEMBER_ADD, peerURLs=[member.peer_url])
     change_kind(cluster, member, binary)
     member.flags.append("--initial-cluster-state=existing")
     member.spawn()
@@ -80,5 +76,5 @@ async def lead(cluster: Cluster, heir: ChaosMember) -> None:
         if leader is heir:
             return
         if leader is not None:
-            await leader.ask(_MOVE, timeout=5.0, targetID=cluster.ids[heir.name])
+            await leader.ask(MOVE_LEADER, timeout=5.0, targetID=cluster.ids[heir.name])
     raise AssertionError(f"{heir.name} will not lead: {await cluster.describe()}")

@@ -8,15 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.pb import etcdserverpb as pb
 from tests.e2e.chaos.cluster import Cluster, Settings
 from tests.e2e.chaos.members import ChaosMember
-from tests.harness.cluster_ctl import MOVE_LEADER
 from tests.harness.embedded import story
 from tests.harness.network import Network
-from tests.harness.rpc import PUT, RANGE, STATUS, Rpc
+from tests.harness.rpc import MOVE_LEADER, PUT, RANGE, STATUS
 
-MOVE = Rpc(MOVE_LEADER, pb.MoveLeaderRequest, pb.MoveLeaderResponse)
 PROBED = b"prober detected unhealthy status"
 """In the log of a member some seconds after its first attempts to dial another have failed."""
 PATIENCE = 60.0
@@ -57,7 +54,7 @@ async def test_a_member_that_cannot_dial_the_others_serves(
         async with asyncio.timeout(PATIENCE):
             while (leader := await cluster.leader()) is not last:
                 if leader is not None:
-                    await leader.ask(MOVE, timeout=5.0, targetID=status.header.member_id)
+                    await leader.ask(MOVE_LEADER, timeout=5.0, targetID=status.header.member_id)
         for member in cluster.all:
             await answered(member, b"led by it " + member.name.encode())
     finally:

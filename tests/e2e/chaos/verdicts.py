@@ -11,9 +11,12 @@ from kvorum.testing.history import Event, in_range
 from kvorum.testing.kvmodel import State
 from kvorum.testing.linearizability import Undecided, check
 from kvorum.testing.watch_guarantees import OTHER_PAIR, Watch, Writes, check_watches
+from sim.workload import (
+    complete_responses,
+)
 from tests.e2e.chaos.clients import Records
 from tests.e2e.chaos.serving import without_resent
-from tests.e2e.chaos.watchers import Watcher, whole
+from tests.e2e.chaos.watchers import Watcher
 
 KEYS: Final = (b"k", b"k~")
 """All that clients write is between these."""
@@ -72,7 +75,7 @@ def whole_revisions(watches: Sequence[Watch]) -> Writes:
     event together with another that never happened."""
     return writes_of(
         [
-            replace(watch, responses=whole(watch.responses))
+            replace(watch, responses=complete_responses(watch.responses))
             for watch in watches
             if all(in_range(key, watch.key, watch.end) for key in KEYS)
         ]

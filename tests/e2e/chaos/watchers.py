@@ -10,8 +10,14 @@ from typing import Final
 from kvorum.common.h2.client.calls import StreamCall
 from kvorum.common.h2.core import RpcError
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.testing.watch_guarantees import Response, Watch
+from kvorum.testing.watch_guarantees import Watch
 from sim import words
+from sim.workload import (
+    PROGRESS,
+    create_request,
+    record_response,
+    successor,
+)
 from tests.e2e.chaos.clients import PATIENCE, Connections
 from tests.e2e.chaos.members import ChaosMember
 from tests.e2e.chaos.serving import Serving
@@ -21,8 +27,6 @@ SILENCE: Final = 3.0
 
 ASKED_FOR: Final = -1
 """The watch id of a progress notice for all watches of a stream."""
-
-_PROGRESS: Final = pb.WatchRequest(progress_request=pb.WatchProgressRequest()).SerializeToString()
 
 
 class Watcher:
@@ -45,7 +49,6 @@ class Watcher:
         self.watches = [Watch(key, end, start, prev=prev, name=f"{name} #0")]
         self.servings: dict[str, Serving] = {}
         self.errors: list[str] = []
-        self._prev = prev
         self._chance = chance
         self._connections = Connections(members, chance)
         self._told = asyncio.Event()
@@ -67,20 +70,12 @@ class Watcher:
 
     async def _watch(self, watch: Watch) -> None:
         """Until the stream ends, or stays silent for too long."""
-        create = pb.WatchCreateRequest(
-            key=watch.key,
-            range_end=watch.end,
-            start_revision=watch.start,
-            prev_kv=watch.prev,
-            progress_notify=self._chance.random() < 0.5,
-            fragment=self._chance.random() < 0.3,
-        )
         try:
             channel = self._connections.channel()
             self.servings[watch.name] = self._connections.at.serving_now()
             stream = await channel.stream(words.WATCH)
             async with stream:
-                await stream.send(pb.WatchRequest(create_request=create).SerializeToString())
+                await stream.send(create_request(watch, self._chance))
                 await self._read(stream, watch)
         except RpcError as error:
             self.errors.append(str(error))
@@ -97,7 +92,7 @@ class Watcher:
                 if asked:
                     return
                 asked = True
-                await stream.send(_PROGRESS)
+                await stream.send(PROGRESS)
                 continue
             if message is None or self._take(watch, message):
                 return
@@ -112,29 +107,13 @@ class Watcher:
             return False
         if made.canceled:
             self.errors.append(f"canceled: {made.cancel_reason} {made.compact_revision}")
-        watch.responses.append(
-            Response(
-                made.header.revision,
-                tuple(map(words.event, made.events)),
-                created=made.created,
-                canceled=made.canceled,
-                compacted=made.compact_revision,
-                fragment=made.fragment,
-            )
-        )
+        record_response(watch, made)
         self._told.set()
         return bool(made.canceled)
 
     def _succeed(self) -> None:
-        former = self.current
-        last = former.responses[-1] if former.responses else None
-        if last is not None and last.canceled:
-            start, resumes = max(last.compacted, 1), None  # its history is gone
-        else:
-            former.responses = whole(former.responses)
-            start, resumes = former.next_start(), former if former.reached() else None
-        name = f"{self.name} #{len(self.watches)}"
-        made = Watch(former.key, former.end, start, prev=self._prev, resumes=resumes, name=name)
+        made = successor(self.current)
+        made.name = f"{self.name} #{len(self.watches)}"
         self.watches.append(made)
 
     def reached(self) -> int:
@@ -151,11 +130,3 @@ class Watcher:
         except TimeoutError:
             return False
         return True
-
-
-def whole(responses: Sequence[Response]) -> list[Response]:
-    """Without the fragments at the end whose rest never came: a part is as good as nothing."""
-    kept = list(responses)
-    while kept and kept[-1].fragment:
-        kept.pop()
-    return kept

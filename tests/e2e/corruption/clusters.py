@@ -5,35 +5,28 @@ from __future__ import annotations
 import json
 import os
 import re
-import signal
 import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 from kvorum.common.errors import Code
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.server.repair.manifest import Manifest
+from tests.harness.cluster import call, start_cluster
 from tests.harness.forked import run_tool
-from tests.harness.member import OURS, Member, start_cluster
+from tests.harness.member import OURS, Member
 from tests.harness.rpc import (
     COMPACT,
     HASH_KV,
-    MEMBER_LIST,
     PUT,
     RANGE,
-    STATUS,
     Client,
-    Rpc,
     RpcFailed,
-    rpc_of,
 )
 from tests.harness.wait import wait_for
 
 MANY = 60
 PAGE = 4096
-MEMBER_ADD = rpc_of("Cluster", "MemberAdd")
 
 
 def key(number: int) -> bytes:
@@ -49,46 +42,11 @@ def fill(client: Client) -> None:
         client.call(PUT, key=key(number), value=value(number))
 
 
-def call(member: Member, rpc: Rpc, **fields: Any) -> Any:
-    with Client(member.endpoint) as client:
-        return client.call(rpc, **fields)
-
-
 def filled_cluster(members: list[Member], *flags: str) -> list[Member]:
     start_cluster(members, *flags)
     with Client(members[0].endpoint) as client:
         fill(client)
     return members
-
-
-def join(new: Member, cluster: list[Member], *, is_learner: bool = False) -> Member:
-    def add() -> bool:
-        try:
-            return bool(call(cluster[0], MEMBER_ADD, peerURLs=[new.peer_url], isLearner=is_learner))
-        except RpcFailed as error:
-            if "unhealthy cluster" not in str(error):
-                raise
-            return False
-
-    wait_for(add, "a new member", every=0.2)
-    new.initial = ",".join(f"{one.name}={one.peer_url}" for one in (*cluster, new))
-    new.flags.append("--initial-cluster-state=existing")
-    new.spawn()
-    wait_for(lambda: new.name in roles(cluster[0]), f"the start of {new.name}", every=0.1)
-    return new
-
-
-def roles(member: Member) -> dict[str, bool]:
-    """Return whether each member that has started is a learner."""
-    return {one.name: one.isLearner for one in call(member, MEMBER_LIST).members if one.name}
-
-
-def leader_first(members: list[Member]) -> list[Member]:
-    def is_follower(member: Member) -> bool:
-        status = call(member, STATUS)
-        return bool(status.leader != status.header.member_id)
-
-    return sorted(members, key=is_follower)
 
 
 def write_index(member: Member) -> None:
@@ -134,20 +92,6 @@ def if_value(number: int, then: bytes) -> dict[str, Any]:
         "compare": [pb.Compare(key=key(number), target="VALUE", value=value(number))],
         "success": [pb.RequestOp(request_put=pb.PutRequest(key=key(number), value=then))],
     }
-
-
-@contextmanager
-def frozen(*members: Member) -> Iterator[None]:
-    def send(number: int) -> None:
-        for member in members:
-            assert member.process is not None
-            member.process.send_signal(number)
-
-    send(signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        send(signal.SIGCONT)
 
 
 def agree(members: list[Member], count: int = MANY) -> None:

@@ -18,23 +18,22 @@ from kvorum.member.server.repair.manifest import Manifest
 from tests.e2e.corruption.clusters import (
     MANY,
     agree,
-    call,
     fill,
     filled_cluster,
     findings,
-    frozen,
     if_value,
     key,
-    leader_first,
     value,
 )
 from tests.harness.binaries import Binaries
-from tests.harness.member import Member, MemberFactory, start_all
+from tests.harness.cluster import call, leader_first, paused, start_all
+from tests.harness.member import Member, MemberFactory
 from tests.harness.rpc import (
     ALARM,
     COMPACT,
     LEASE_GRANT,
     MEMBER_LIST,
+    MOVE_LEADER,
     PUT,
     RANGE,
     STATUS,
@@ -47,7 +46,6 @@ from tests.harness.wait import wait_for
 from tests.harness.wal_damage import copy_folder
 
 USER_ADD, ROLE_ADD = (rpc_of("Auth", name, f"Auth{name}") for name in ("UserAdd", "RoleAdd"))
-MOVE_LEADER = rpc_of("Maintenance", "MoveLeader")
 OUTVOTED = "differs from that of the majority"
 
 
@@ -247,7 +245,7 @@ def test_a_majority_that_has_lost_writes_is_noticed(
     lost an election, the next leader gets the same term as the one that had the writes."""
     rolled_back, witness, behind = leader_first(three)
     behind.stop()  # first, so that it misses any election that the copy causes
-    with frozen(rolled_back):
+    with paused(rolled_back):
         copy_folder(rolled_back.data_dir, rolled_back.folder / "older")
     if repeats_term:
         target = call(witness, STATUS).header.member_id

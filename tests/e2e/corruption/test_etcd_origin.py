@@ -11,7 +11,6 @@ from kvorum.common.pb import etcdserverpb as pb
 from tests.e2e.corruption.clusters import (
     MANY,
     agree,
-    call,
     fill,
     filled_cluster,
     flip,
@@ -22,18 +21,19 @@ from tests.e2e.corruption.clusters import (
     write_index,
 )
 from tests.harness.binaries import Binaries
+from tests.harness.cluster import call
 from tests.harness.forked import run_tool
 from tests.harness.member import Member, MemberFactory
 from tests.harness.rpc import (
     COMPACT,
     DELETE_RANGE,
+    DOWNGRADE,
     PUT,
     RANGE,
     STATUS,
     TXN,
     Client,
     RpcFailed,
-    rpc_of,
 )
 from tests.harness.wait import wait_for
 
@@ -127,7 +127,7 @@ def test_a_rebuild_reproduces_what_etcd_has_compacted(
 
 def test_a_member_is_replaced_during_a_downgrade(three: list[Member]) -> None:
     wait_for(lambda: call(three[0], STATUS).storageVersion == "3.7.0", "the cluster's version")
-    call(three[0], rpc_of("Maintenance", "Downgrade"), action="ENABLE", version="3.6")
+    call(three[0], DOWNGRADE, action="ENABLE", version="3.6")
     victim = three[2]
     victim.stop()
     shutil.rmtree(victim.wal_files()[0].parent)

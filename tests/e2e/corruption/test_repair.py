@@ -25,14 +25,14 @@ from kvorum.member.server.repair.manifest import Manifest
 from tests.e2e.corruption.clusters import (
     MANY,
     agree,
-    call,
     fill,
     flip,
     single_member_with_lost_record,
     value,
     write_index,
 )
-from tests.harness.member import OURS, Member, MemberFactory, start_cluster
+from tests.harness.cluster import call, start_cluster
+from tests.harness.member import OURS, Member, MemberFactory
 from tests.harness.rpc import (
     DELETE_RANGE,
     HASH_KV,

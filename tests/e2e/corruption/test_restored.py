@@ -3,24 +3,15 @@
 from __future__ import annotations
 
 import shutil
-import signal
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.corruption.clusters import (
-    MANY,
-    agree,
-    call,
-    filled_cluster,
-    key,
-    leader_first,
-    refusal,
-    run_advice,
-)
+from tests.e2e.corruption.clusters import MANY, agree, filled_cluster, key, refusal, run_advice
+from tests.harness.cluster import call, initial_cluster, leader_first, move_leader, start_all
 from tests.harness.forked import run_tool
-from tests.harness.member import Member, MemberFactory, start_all
-from tests.harness.rpc import PUT, RANGE, STATUS, rpc_of
+from tests.harness.member import Member, MemberFactory
+from tests.harness.rpc import PUT, RANGE, STATUS
 from tests.harness.wait import wait_for
 from tests.harness.wal_damage import copy_folder
 
@@ -33,10 +24,9 @@ def restore_all(cluster: list[Member], abandoned_writes: int, *, but: Member | N
     assert run_tool(save, {}).code == 0
     for _ in range(abandoned_writes):
         call(cluster[0], PUT, key=b"abandoned")
-    peers = ",".join(f"{one.name}={one.peer_url}" for one in cluster)
+    peers = initial_cluster(cluster)
     if but is not None:
-        assert but.process is not None
-        but.process.send_signal(signal.SIGSTOP)
+        but.pause()
     for member in cluster:
         if member is but:
             continue
@@ -53,9 +43,8 @@ def restore_all(cluster: list[Member], abandoned_writes: int, *, but: Member | N
 
 def raise_term(cluster: list[Member]) -> None:
     for member in cluster * 2:
-        call(member, PUT, key=b"padding")  # waits for the last leader
-        target = call(member, STATUS).header.member_id
-        call(leader_first(cluster)[0], rpc_of("Maintenance", "MoveLeader"), targetID=target)
+        call(member, PUT, key=b"padding")
+        move_leader(cluster, member)
     agree(cluster)
 
 
@@ -171,8 +160,7 @@ def test_a_member_that_was_unreachable_during_the_restore_is_kept_out(three: lis
     restore_all([follower, leader, former], 10, but=former)
     start_all([leader, follower])
     revision = call(leader, PUT, key=b"later").header.revision
-    assert former.process is not None
-    former.process.send_signal(signal.SIGCONT)
+    former.resume()
     wait_for(lambda: "a member with another history" in leader.log_text(), "the rejection")
     wait_for(lambda: "is starting a new election" in former.log_text()[-20_000:], "a campaign")
     assert call(leader, STATUS).header.revision == revision

@@ -26,35 +26,45 @@ from kvorum.member.server.repair.rejoin import ClusterView, prepare_to_join
 from kvorum.member.server.repair.startup_check import undo_unfinished_rebuild
 from tests.e2e.corruption.clusters import (
     MANY,
-    MEMBER_ADD,
     PAGE,
     agree,
-    call,
     fill,
     filled_cluster,
     flip,
-    frozen,
     if_value,
-    join,
     key,
-    leader_first,
     overwrite,
     pages_with,
     refusal,
-    roles,
     run_advice,
     single_member_with_lost_record,
     value,
     write_index,
 )
 from tests.harness.binaries import Binaries
+from tests.harness.cluster import (
+    call,
+    initial_cluster,
+    join,
+    leader_first,
+    paused,
+    roles,
+    start_all,
+    start_cluster,
+)
 from tests.harness.forked import run_tool
 from tests.harness.leases import Attached
-from tests.harness.member import Member, MemberFactory, start_all, start_cluster
+from tests.harness.member import Member, MemberFactory
 from tests.harness.rpc import (
+    AUTH_ENABLE,
     COMPACT,
     DELETE_RANGE,
+    MEMBER_ADD,
     MEMBER_LIST,
+    MEMBER_PROMOTE,
+    MEMBER_REMOVE,
+    MEMBER_UPDATE,
+    MOVE_LEADER,
     PUT,
     RANGE,
     STATUS,
@@ -113,7 +123,7 @@ def test_an_entry_waits_for_a_record_whose_repair_has_failed(three: list[Member]
     leader, other, follower = leader_first(three)
     write_index(follower)
     assert flip(follower, value(2))
-    with frozen(leader, other), pytest.raises(RpcFailed):
+    with paused(leader, other), pytest.raises(RpcFailed):
         call(follower, RANGE, key=key(2), serializable=True, timeout=1)
     assert call(other, TXN, **if_value(2, b"new")).succeeded
     agree(three)
@@ -298,7 +308,7 @@ def test_a_missing_table_does_not_disable_authentication(three: list[Member]) ->
     victim = three[2]
     call(victim, USER_ADD, name="root", password="password")
     call(victim, USER_GRANT, user="root", role="root")
-    call(victim, rpc_of("Auth", "AuthEnable"))
+    call(victim, AUTH_ENABLE)
     victim.stop()
     assert flip(victim, b"\x04\x00auth")  # the length of the name, and the name
     with pytest.raises(RpcFailed, match="user name is empty"):
@@ -331,11 +341,11 @@ def test_an_outdated_index_does_not_bring_a_key_back(
 
     call(member, PUT, key=key(7), value=b"older")
     compact()
-    with frozen(member):
+    with paused(member):
         older = live_row(index, key(7))
     call(member, PUT, key=key(7), value=b"deleted")
     compact()
-    with frozen(member):
+    with paused(member):
         assert replace_bytes(index, live_row(index, key(7)), older)
     call(member, DELETE_RANGE, key=key(7))
     compact()
@@ -388,7 +398,7 @@ def test_a_leader_that_was_rolled_back_does_not_vote_against_its_entries(
     three = [members(kvorum, name=f"m{number}") for number in range(3)]
     for member in three:
         member.flags += leftover_flags
-        member.initial = ",".join(f"{one.name}={one.peer_url}" for one in three)
+        member.initial = initial_cluster(three)
     start_all(three[:2])
     leader, behind = leader_first(three[:2])
     # The member that will have the writes must not win an election by chance.
@@ -396,7 +406,7 @@ def test_a_leader_that_was_rolled_back_does_not_vote_against_its_entries(
     witness.flags.append("--election-timeout=5000")
     with Client(witness.start().endpoint) as client:
         fill(client)
-    with frozen(leader):
+    with paused(leader):
         copy_folder(leader.data_dir, leader.folder / "older")
     behind.stop()
     for number in range(MANY, MANY + 30):
@@ -467,7 +477,7 @@ def test_a_former_member_does_not_spoil_a_restore(three: list[Member], tmp_path:
         run_advice(
             f"`kvorumutl snapshot restore {backup} --data-dir={member.data_dir}"
             f" --name={member.name} --initial-advertise-peer-urls={member.peer_url}"
-            f" --initial-cluster={','.join(f'{one.name}={one.peer_url}' for one in three)}`"
+            f" --initial-cluster={initial_cluster(three)}`"
         )
 
     restore(others[0])
@@ -492,7 +502,7 @@ def test_a_member_stops_if_its_database_is_renamed_over(
     members: MemberFactory, kvorum: Path
 ) -> None:
     [member] = filled_cluster([members(kvorum)])
-    with frozen(member):
+    with paused(member):
         shutil.copy(member.database(), member.folder / "older")
     (member.folder / "older").replace(member.database())
     assert member.wait_exit(timeout=60) == 1
@@ -542,7 +552,7 @@ def test_a_replaced_member_does_not_return_to_its_first_id(three: list[Member]) 
 def test_a_copy_of_a_directory_does_not_start(three: list[Member]) -> None:
     _, owner, other = three
     other.stop()
-    with frozen(owner):
+    with paused(owner):
         copy_folder(owner.data_dir, other.data_dir)
     other.spawn()
     assert f"belongs to {owner.name}" in refusal(other)
@@ -669,8 +679,8 @@ def test_a_first_member_that_has_removed_another_notices_a_rollback(
 ) -> None:
     [first] = filled_cluster([members(kvorum, name="first")], "--strict-reconfig-check=false")
     mistyped = call(first, MEMBER_ADD, peerURLs=["http://127.0.0.1:1"], isLearner=True).member
-    call(first, rpc_of("Cluster", "MemberRemove"), ID=mistyped.ID)
-    with frozen(first):
+    call(first, MEMBER_REMOVE, ID=mistyped.ID)
+    with paused(first):
         copy_folder(first.data_dir, first.folder / "older")
     second = join(members(kvorum, name="second"), [first])
     first.kill()
@@ -692,13 +702,13 @@ def test_a_member_that_was_rolled_back_to_the_only_voter_does_not_elect_itself(
     second = join(members(kvorum, name="second"), [first], is_learner=True)
     first.stop()
     first.start()  # so that the database lists the learner
-    with frozen(first):
+    with paused(first):
         copy_folder(first.data_dir, first.folder / "older")
     id = call(second, STATUS).header.member_id
 
     def promote() -> bool:
         with suppress(RpcFailed):  # until the learner has caught up
-            return bool(call(first, rpc_of("Cluster", "MemberPromote"), ID=id))
+            return bool(call(first, MEMBER_PROMOTE, ID=id))
         return False
 
     wait_for(promote, "the promotion")
@@ -717,10 +727,10 @@ def test_a_member_hears_from_a_leader_that_it_does_not_know_yet(
     away.stop()
     new = members(kvorum, name="new")
     call(leader, MEMBER_ADD, peerURLs=[new.peer_url])
-    new.initial = ",".join(f"{one.name}={one.peer_url}" for one in (*three, new))
+    new.initial = initial_cluster((*three, new))
     new.flags.append("--initial-cluster-state=existing")
     id = call(new.start(), STATUS).header.member_id
-    call(leader_first([leader, follower, new])[0], rpc_of("Maintenance", "MoveLeader"), targetID=id)
+    call(leader_first([leader, follower, new])[0], MOVE_LEADER, targetID=id)
     away.spawn()
     away.wait_ready(timeout=15)
 
@@ -729,7 +739,7 @@ def test_a_member_whose_url_was_updated_is_not_added_twice(three: list[Member]) 
     victim = three[2]
     id = call(victim, STATUS).header.member_id
     url = victim.peer_url.replace("127.0.0.1", "localhost")
-    call(victim, rpc_of("Cluster", "MemberUpdate"), ID=id, peerURLs=[url])
+    call(victim, MEMBER_UPDATE, ID=id, peerURLs=[url])
     victim.stop()
     damage_log(victim)
     victim.spawn()

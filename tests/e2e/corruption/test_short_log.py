@@ -18,22 +18,18 @@ from kvorum.member.server.repair.service import ABSTAIN_SECONDS
 from tests.e2e.corruption.clusters import (
     PAGE,
     agree,
-    call,
     filled_cluster,
-    frozen,
-    join,
-    leader_first,
     overwrite,
     pages_with,
     refusal,
-    roles,
     run_advice,
     value,
 )
+from tests.harness.cluster import call, join, leader_first, paused, roles
 from tests.harness.forked import run_tool
 from tests.harness.member import Member, MemberFactory
 from tests.harness.ports import free_port
-from tests.harness.rpc import PUT, RANGE, STATUS, rpc_of
+from tests.harness.rpc import MEMBER_UPDATE, MOVE_LEADER, PUT, RANGE, STATUS
 from tests.harness.wait import wait_for
 from tests.harness.wal_damage import copy_folder
 
@@ -126,18 +122,18 @@ def test_a_member_asks_a_witness_that_has_moved(three: list[Member]) -> None:
     """Its own member list has the former URL of the only member that knows of the lost writes."""
     rolled_back, witness, behind = leader_first(three)
     behind.stop()
-    with frozen(rolled_back):
+    with paused(rolled_back):
         copy_folder(rolled_back.data_dir, rolled_back.folder / "older")
     id, witness.peer_port = call(witness, STATUS).header.member_id, free_port()
-    call(rolled_back, rpc_of("Cluster", "MemberUpdate"), ID=id, peerURLs=[witness.peer_url])
+    call(rolled_back, MEMBER_UPDATE, ID=id, peerURLs=[witness.peer_url])
     witness.stop()
     # As a follower that does not campaign, it only reveals its URL when it opens a stream.
     witness.flags.append("--election-timeout=50000")
     witness.start()
-    call(leader_first([rolled_back, witness])[0], rpc_of("Maintenance", "MoveLeader"), targetID=id)
+    call(leader_first([rolled_back, witness])[0], MOVE_LEADER, targetID=id)
     call(witness, PUT, key=b"late")
     former_leader = call(rolled_back, STATUS).header.member_id
-    call(witness, rpc_of("Maintenance", "MoveLeader"), targetID=former_leader)
+    call(witness, MOVE_LEADER, targetID=former_leader)
     rolled_back.kill()
     copy_folder(rolled_back.folder / "older", rolled_back.data_dir)
     rolled_back.spawn()

@@ -13,11 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from tests.harness.member import Member, MemberExited
-from tests.harness.rpc import HASH_KV, PUT, RANGE, STATUS, Client, RpcFailed, rpc_of
+from tests.harness.rpc import HASH_KV, MOVE_LEADER, PUT, RANGE, STATUS, Client, RpcFailed
 from tests.harness.wait import wait_for
 
 KEYS = 200
-MOVE_LEADER = rpc_of("Maintenance", "MoveLeader")
 USED = 4 << 20
 """Bytes at the start of a file that are flipped: most of a log's segment is unused."""
 STARTS = 8

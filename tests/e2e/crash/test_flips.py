@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.crash import flips
-from tests.harness.member import Member, MemberFactory, start_cluster
+from tests.harness.cluster import start_cluster
+from tests.harness.member import Member, MemberFactory
 from tests.harness.seeds import session_seed
 
 Choose = Callable[[Sequence[Member], int], Member]

@@ -21,7 +21,8 @@ from typing import Final, NamedTuple
 import pytest
 
 from kvorum import Client, Compacted, Denied, Error
-from tests.harness.member import Member, MemberFactory, start_cluster
+from tests.harness.cluster import start_cluster
+from tests.harness.member import Member, MemberFactory
 from tests.harness.need import allow
 from tests.harness.wait import wait_for
 

@@ -17,7 +17,8 @@ from pathlib import Path
 import pytest
 
 from kvorum import Client
-from tests.harness.member import Member, MemberFactory, start_cluster
+from tests.harness.cluster import leader_of, start_cluster
+from tests.harness.member import Member, MemberFactory
 from tests.harness.rough_way import RoughWay
 from tests.harness.wait import wait_for
 
@@ -74,12 +75,8 @@ def add_jobs(db: Client, first: int) -> None:
         db.put(f"jobs/{mode}{n}", json.dumps(job | {"max_instances": 1, "next_run_time": due}))
 
 
-def kill_leader(db: Client, members: list[Member]) -> None:
-    def leader() -> Member | None:
-        leading = [one.endpoint for one in db.cluster.status() if one.leader == one.member]
-        return next((one for one in members if f"http://{one.endpoint}" in leading), None)
-
-    member = wait_for(leader, "leader")
+def kill_leader(members: list[Member]) -> None:
+    member = leader_of(members)
     member.kill()
     time.sleep(FAULT)
     member.start()
@@ -115,7 +112,7 @@ def test_ten_thousand_runs(
         while time.time() < first + SECONDS:
             time.sleep(2)
             fault, program = next(plan)
-            kill_leader(db, members) if fault == "server" else getattr(program, fault)()
+            kill_leader(members) if fault == "server" else getattr(program, fault)()
             faults[fault] += 1
         wait_for(lambda: not db.count(), "end of all jobs and runs", timeout=90, every=0.5)
         assert [program.process.poll() for program in programs] == [None] * 3

@@ -20,7 +20,8 @@ from uuid import uuid4
 import pytest
 
 from kvorum import Client
-from tests.harness.member import Member, MemberFactory, start_cluster
+from tests.harness.cluster import start_cluster
+from tests.harness.member import Member, MemberFactory
 from tests.harness.rough_way import RoughWay
 from tests.harness.wait import wait_for
 

@@ -32,7 +32,8 @@ from kvorum import Client, OutcomeUnknown
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.testing import Factory
 from tests.harness.certificates import Authority
-from tests.harness.member import Member, MemberFactory, start_cluster
+from tests.harness.cluster import start_cluster
+from tests.harness.member import Member, MemberFactory
 from tests.harness.ports import free_port
 from tests.harness.project import ROOT
 from tests.harness.wait import wait_for

@@ -31,8 +31,9 @@ from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 from kvorum import Client, OutcomeUnknown
 from kvorum.integrations.torch import _from_json, _to_json
 from tests.harness.certificates import Authority
+from tests.harness.cluster import leader_of, start_cluster
 from tests.harness.doc_examples import Reader, examples
-from tests.harness.member import Member, MemberFactory, start_cluster
+from tests.harness.member import Member, MemberFactory
 from tests.harness.ports import free_port
 from tests.harness.project import ROOT
 from tests.harness.wait import wait_for
@@ -350,18 +351,12 @@ class Training:
             self.kill_node(pid)
 
 
-def leader(servers: list[Member]) -> Member:
-    with Client(servers[0].endpoint, timeout=30) as client:
-        [url] = (one.endpoint for one in client.cluster.status() if one.member == one.leader)
-    return next(server for server in servers if url.endswith(server.endpoint))
-
-
 def test_training_survives_a_worker_a_server_and_the_node_of_rank_0(
     binary: Path, members: MemberFactory, environment: dict[str, str], tmp_path: Path
 ) -> None:
     servers = [members(binary, name=name) for name in "abc"]
     start_cluster(servers)
-    first = leader(servers)
+    first = leader_of(servers)
     servers.sort(key=lambda server: server is not first)  # clients start with the first one
     training = Training(tmp_path, environment, servers)
     with closing(training):
@@ -370,7 +365,7 @@ def test_training_survives_a_worker_a_server_and_the_node_of_rank_0(
         workers = training.new_workers("the start")
         os.kill(workers[3][0], signal.SIGKILL)
         workers = training.new_workers("the loss of a worker")
-        leader(servers).kill()
+        leader_of(servers).kill()
         training.kill_node(workers[0][1])
         training.add_node()
         training.new_workers("the loss of the leading server and of rank 0's node")

@@ -12,7 +12,8 @@ from kvorum.common.h2.client.calls import StreamCall
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.api.methods import METHODS
 from tests.harness.channels import Channel
-from tests.harness.member import OURS, Member, MemberExited, MemberFactory, start_cluster
+from tests.harness.cluster import start_cluster
+from tests.harness.member import OURS, Member, MemberExited, MemberFactory
 from tests.harness.wait import wait_for
 
 SECONDS: Final = 60.0

@@ -12,8 +12,9 @@ from time import monotonic
 import pytest
 
 from kvorum.common.h2.core import Limits, RpcError
+from tests.harness.cluster import start_all
 from tests.harness.loops import story, until
-from tests.harness.member import Member, MemberFactory, start_all
+from tests.harness.member import Member, MemberFactory
 from tests.integration.proxy.proxy_kit import (
     LEADER,
     WATCHERS,

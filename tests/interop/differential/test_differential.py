@@ -11,7 +11,8 @@ import pytest
 
 from kvorum.common.pb import etcdserverpb as pb
 from tests.harness.binaries import Binaries, etcd_version
-from tests.harness.member import MemberFactory, start_all
+from tests.harness.cluster import start_all
+from tests.harness.member import MemberFactory
 from tests.harness.rpc import RANGE
 from tests.interop.differential import kv_requests
 from tests.interop.differential.generator import Generator

@@ -9,7 +9,8 @@ import pytest
 
 from kvorum.common.pb import etcdserverpb as pb
 from tests.harness.binaries import Binaries
-from tests.harness.member import MemberFactory, start_all
+from tests.harness.cluster import start_all
+from tests.harness.member import MemberFactory
 from tests.harness.rpc import (
     BY_PATH,
     DELETE_RANGE,

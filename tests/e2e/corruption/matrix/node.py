@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
 from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -15,10 +13,9 @@ import grpc
 from kvorum.commands.up.home import Home
 from tests.harness.member import OURS, Member
 from tests.harness.ports import two_free_ports
-from tests.harness.rpc import STATUS, Client, Rpc, RpcFailed, rpc_of
+from tests.harness.rpc import AUTHENTICATE, STATUS, Client, Rpc, RpcFailed
 from tests.harness.wait import wait_for
 
-AUTHENTICATE = rpc_of("Auth", "Authenticate")
 _TOKEN_ERRORS = ("invalid auth token", "user name is empty", "revision of auth store is old")
 
 
@@ -80,10 +77,6 @@ class Node(Member):
     def server_log(self) -> str:
         """Return the log of all processes so far. ``kvorum up`` writes it to a separate file."""
         return self.log_text() if self.home is None else Path(self.home.log).read_text()
-
-    def pause(self, is_paused: bool) -> None:
-        assert self.process is not None
-        os.kill(self.process.pid, signal.SIGSTOP if is_paused else signal.SIGCONT)
 
     def close(self) -> None:
         if self.running:

@@ -13,14 +13,20 @@ from kvorum.member.wal.encoder import SEGMENT_SIZE
 from tests.e2e.corruption.matrix.node import Access, Node
 from tests.e2e.corruption.matrix.plan import Run
 from tests.e2e.corruption.matrix.workload import FREQUENT_SNAPSHOTS, Workload
+from tests.harness.cluster import initial_cluster
 from tests.harness.forked import Ended, run_tool
 from tests.harness.member import OURS
-from tests.harness.rpc import MEMBER_LIST, RANGE, STATUS, TXN, RpcFailed, rpc_of
-from tests.harness.wait import wait_for
-
-MEMBER_ADD, MEMBER_REMOVE, MEMBER_PROMOTE = (
-    rpc_of("Cluster", f"Member{name}") for name in ("Add", "Remove", "Promote")
+from tests.harness.rpc import (
+    MEMBER_ADD,
+    MEMBER_LIST,
+    MEMBER_PROMOTE,
+    MEMBER_REMOVE,
+    RANGE,
+    STATUS,
+    TXN,
+    RpcFailed,
 )
+from tests.harness.wait import wait_for
 
 
 class Cluster:
@@ -109,7 +115,7 @@ class Cluster:
     def _start_together(self, nodes: list[Node]) -> None:
         self.nodes = nodes
         for node in nodes:
-            node.initial = ",".join(f"{one.name}={one.peer_url}" for one in nodes)
+            node.initial = initial_cluster(nodes)
             node.launch()
         self.workload.write_first_part(nodes[0])
 
@@ -211,7 +217,7 @@ class Cluster:
         self.voter().retry(MEMBER_ADD, "already exists", peerURLs=urls, isLearner=is_learner)
         if node not in self.nodes:
             self.nodes.append(node)
-        node.initial = ",".join(f"{one.name}={one.peer_url}" for one in listed)
+        node.initial = initial_cluster(listed)
         node.flags.append("--initial-cluster-state=existing")
         node.launch()
         self.wait_until_current(node)

@@ -23,11 +23,10 @@ from tests.e2e.corruption.matrix.node import Node
 from tests.e2e.corruption.matrix.origins import Cluster
 from tests.e2e.corruption.matrix.plan import Run
 from tests.harness.member import OURS
-from tests.harness.rpc import MEMBER_LIST, RANGE, STATUS, RpcFailed, rpc_of
+from tests.harness.rpc import MEMBER_LIST, MOVE_LEADER, RANGE, STATUS, RpcFailed
 from tests.harness.wait import WaitTimeout, wait_for
 from tests.harness.wal_damage import copy_folder
 
-MOVE_LEADER = rpc_of("Maintenance", "MoveLeader")
 SETTLE_SECONDS = 150.0
 """A repair may wait twice for other members, 20 seconds each, before the operator acts."""
 MAX_EXITS = 6
@@ -164,13 +163,13 @@ class _Trial:
             damage.apply(self.run.damage, self.run.target, node.data_dir, older, self.rng)
         if self.run.others == "frozen":
             for node in self.cluster.others:
-                node.pause(is_paused=True)
+                node.pause()
         for node in self.damaged:
             node.launch()
         if self.run.others == "frozen":
             time.sleep(self.rng.uniform(2, 8))
             for node in self.cluster.others:
-                node.pause(is_paused=False)
+                node.resume()
 
     def _interrupt(self) -> None:
         """Kill one side shortly after the repair has begun, and start it again."""

@@ -17,6 +17,7 @@ from kvorum.common.pb import etcdserverpb as pb
 from tests.e2e.corruption.matrix.node import Node
 from tests.harness.rpc import (
     ALARM,
+    AUTH_ENABLE,
     COMPACT,
     DELETE_RANGE,
     HASH_KV,
@@ -30,7 +31,6 @@ from tests.harness.rpc import (
     rpc_of,
 )
 
-AUTH_ENABLE = rpc_of("Auth", "AuthEnable")
 USER_ADD, USER_DELETE, USER_GET, USER_LIST, USER_GRANT, ROLE_ADD, ROLE_GET, ROLE_GRANT = (
     rpc_of("Auth", name, f"Auth{name}")
     for name in [

@@ -13,12 +13,12 @@ import kvorum.member.api.security
 from kvorum import embed
 from tests.harness.binaries import Binaries
 from tests.harness.certificates import Authority, put, replace
+from tests.harness.cluster import assert_same_state
 from tests.harness.cluster_ctl import ClusterSide
 from tests.harness.ctl import run
 from tests.harness.embedded import Client, story
 from tests.harness.loops import until
 from tests.harness.member import Member, MemberFactory
-from tests.harness.wait import wait_for
 
 
 class SecureSide(ClusterSide):
@@ -29,17 +29,9 @@ class SecureSide(ClusterSide):
 
     def plan(self, name: str, binary: Path | None = None) -> Member:
         member = super().plan(name, binary)
-        url = self.peer_url(name)
-        member.flags += [
-            f"--listen-peer-urls={url}",
-            f"--initial-advertise-peer-urls={url}",
-            *self.peer_flags,
-            *self.odd_flags.get(name, ()),
-        ]
+        member.peer_scheme = "https"
+        member.flags += [*self.peer_flags, *self.odd_flags.get(name, ())]
         return member
-
-    def peer_url(self, name: str) -> str:
-        return f"https://127.0.0.1:{self.members[name].peer_port}"
 
 
 @pytest.mark.parametrize("kind", ["given", "own"])
@@ -48,8 +40,7 @@ def test_a_cluster_of_both_kinds(
 ) -> None:
     """With certificates that are demanded on both sides, or those that members make themselves.
     Whoever leads, all get everything: etcd connects to ours, and ours to etcd."""
-    side = SecureSide(reference.etcdctl, None, tmp_path)  # type: ignore[arg-type]
-    side.binary, side.make = kvorum, members
+    side = SecureSide(members, kvorum, reference.etcdctl, tmp_path)
     if kind == "own":
         side.peer_flags = ("--peer-auto-tls",)
     else:
@@ -62,18 +53,18 @@ def test_a_cluster_of_both_kinds(
             "--peer-client-cert-auth",
             "--peer-cert-allowed-cn=member",
         )
-    side.begin("abc", b=reference.etcd)
-    side.wait_ready()
+    side.start("abc", b=reference.etcd)
     for leader in "ab":
         side.lead(leader)
         for name in "abc":
             assert side.settle(run(f"@{name}", "put", f"{leader}{name}", "1")).code == 0
-        assert wait_for(side.same_state, "all members to hold the same")
+        assert_same_state(side.members.values())
     for name in "abc":
         text = side.members[name].log_text()
         assert "rejected connection" not in text, text[-2000:]
 
 
+@pytest.mark.etcd
 @pytest.mark.parametrize("program", ["kvorum", "new_etcd"])
 def test_a_member_whose_certificate_the_others_refuse_serves(
     members: MemberFactory, tmp_path: Path, program: str, request: pytest.FixtureRequest
@@ -81,8 +72,12 @@ def test_a_member_whose_certificate_the_others_refuse_serves(
     """They can dial it, and it speaks with them by the streams that they open."""
     authority, stranger = Authority(tmp_path / "tls"), Authority(tmp_path / "others", "stranger")
     pair, refused = authority.issue("member"), stranger.issue("refused")
-    side = SecureSide(request.getfixturevalue("reference").etcdctl, None, tmp_path)  # type: ignore[arg-type]
-    side.binary, side.make = request.getfixturevalue(program), members
+    side = SecureSide(
+        members,
+        request.getfixturevalue(program),
+        request.getfixturevalue("reference").etcdctl,
+        tmp_path,
+    )
     side.peer_flags = (
         f"--peer-cert-file={pair.cert}",
         f"--peer-key-file={pair.key}",
@@ -92,8 +87,7 @@ def test_a_member_whose_certificate_the_others_refuse_serves(
     side.odd_flags = {
         "c": (f"--peer-client-cert-file={refused.cert}", f"--peer-client-key-file={refused.key}")
     }
-    side.begin("abc")
-    side.wait_ready()
+    side.start("abc")
 
 
 def contexts(cluster: embed.Cluster) -> list[object]:

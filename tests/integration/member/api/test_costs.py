@@ -12,7 +12,7 @@ from kvorum.common.pb import etcdserverpb as pb
 from kvorum.embed import Member
 from tests.harness.embedded import serving, story
 from tests.harness.loops import until
-from tests.harness.rpc import DELETE_RANGE, PUT, TXN, rpc_of
+from tests.harness.rpc import AUTH_ENABLE, AUTHENTICATE, DELETE_RANGE, PUT, TXN, rpc_of
 
 USER_ADD, USER_GRANT = (
     rpc_of("Auth", name, f"Auth{name}") for name in ("UserAdd", "UserGrantRole")
@@ -56,14 +56,14 @@ async def test_canceled_logins_are_freed_without_the_garbage_collector(tmp_path:
     async with serving(tmp_path) as (member, client):
         await client.call(USER_ADD, name="root", password="password")
         await client.call(USER_GRANT, user="root", role="root")
-        await client.call(rpc_of("Auth", "AuthEnable"))
+        await client.call(AUTH_ENABLE)
         passwords = member.server.users.logins.passwords
         passwords._nobody = passwords._nobody.replace(b"%02d" % passwords.cost, b"11", 1)
         gc.disable()
         tracemalloc.start()
         try:
             for _ in range(10):
-                login = client.call(rpc_of("Auth", "Authenticate"), password="x" * (1 << 20))
+                login = client.call(AUTHENTICATE, password="x" * (1 << 20))
                 task = asyncio.ensure_future(login)
                 await until(lambda: passwords._wanted)
                 task.cancel()

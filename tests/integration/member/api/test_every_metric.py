@@ -31,15 +31,17 @@ from tests.harness.rpc import (
     COMPACT,
     DEFRAGMENT,
     DELETE_RANGE,
+    HASH,
     HASH_KV,
     KEEP_ALIVE_PATH,
     LEASE_GRANT,
     LEASE_REVOKE,
+    MEMBER_ADD,
+    MEMBER_PROMOTE,
     RANGE,
+    ROLE_ADD,
     TXN,
     WATCH_PATH,
-    Rpc,
-    rpc_of,
 )
 from tests.harness.streams import server_stream
 
@@ -92,9 +94,6 @@ SELDOM: Final = {
     "etcd_server_snapshot_apply_in_progress_total": PASSING,
 }
 """What this work moves by chance, if at all."""
-
-ROLE_ADD: Final = Rpc("/etcdserverpb.Auth/RoleAdd", pb.AuthRoleAddRequest, pb.AuthRoleAddResponse)
-ADD, PROMOTE = rpc_of("Cluster", "MemberAdd"), rpc_of("Cluster", "MemberPromote")
 
 
 def moved(members: Iterable[Member]) -> set[str]:
@@ -170,7 +169,7 @@ async def leases(client: Client) -> None:
 
 async def maintenance(client: Client) -> None:
     revision = (await client.call(RANGE, key=b"k")).header.revision
-    await client.call(rpc_of("Maintenance", "Hash"))
+    await client.call(HASH)
     await client.call(HASH_KV, revision=revision)
     await client.call(COMPACT, revision=revision, physical=True)
     await client.call(DEFRAGMENT)
@@ -213,8 +212,8 @@ async def joined(
     first = members[0].config
     known = f"{first.name}={first.initial_advertise_peer_urls[0]}"
     url = str(config.initial_advertise_peer_urls[0])
-    added = await client.call(ADD, peerURLs=[url], isLearner=True)
-    assert await client.error(PROMOTE, ID=added.member.ID) == status(errors.LearnerNotReady)
+    added = await client.call(MEMBER_ADD, peerURLs=[url], isLearner=True)
+    assert await client.error(MEMBER_PROMOTE, ID=added.member.ID) == status(errors.LearnerNotReady)
     config = replace(
         config, initial_cluster=f"{known},late={url}", initial_cluster_state="existing"
     )
@@ -224,7 +223,7 @@ async def joined(
             await asyncio.sleep(0.001)
         while True:
             try:
-                await client.call(PROMOTE, ID=added.member.ID)
+                await client.call(MEMBER_PROMOTE, ID=added.member.ID)
                 break
             except Refused:
                 await asyncio.sleep(0.01)

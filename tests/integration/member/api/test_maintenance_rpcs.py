@@ -27,6 +27,7 @@ from tests.harness.rpc import (
     ALARM,
     COMPACT,
     DEFRAGMENT,
+    HASH,
     PUT,
     RANGE,
     STATUS,
@@ -34,7 +35,6 @@ from tests.harness.rpc import (
 )
 from tests.harness.streams import server_stream
 
-HASH = Rpc("/etcdserverpb.Maintenance/Hash", pb.HashRequest, pb.HashResponse)
 CHECK = Rpc(
     "/grpc.health.v1.Health/Check", healthpb.HealthCheckRequest, healthpb.HealthCheckResponse
 )

@@ -13,12 +13,11 @@ from kvorum.common.errors import Code, EtcdError
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.server.cluster import cluster_work
 from tests.harness.embedded import Client, serving, status, story
-from tests.harness.rpc import MEMBER_LIST, STATUS, Rpc, rpc_of
+from tests.harness.rpc import DOWNGRADE, MEMBER_LIST, MOVE_LEADER, STATUS, Rpc, rpc_of
 
 ADD, REMOVE, UPDATE, PROMOTE = (
     rpc_of("Cluster", f"Member{name}") for name in ("Add", "Remove", "Update", "Promote")
 )
-MOVE_LEADER, DOWNGRADE = rpc_of("Maintenance", "MoveLeader"), rpc_of("Maintenance", "Downgrade")
 LATE = ["http://127.0.0.1:1"]
 
 

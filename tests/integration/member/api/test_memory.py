@@ -16,16 +16,13 @@ from kvorum.common.config import ConfigError
 from kvorum.common.h2.client.calls import StreamCall
 from kvorum.common.h2.server.budget import Account, MemoryBudget
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb import v3electionpb, v3lockpb
+from kvorum.common.pb import v3electionpb
 from kvorum.common.pb.wire import delimited
 from kvorum.embed import Member
 from kvorum.member.server.kv import longreads
 from tests.harness.embedded import Client, config_of, ending, op, read, serving, status, story
 from tests.harness.loops import until
-from tests.harness.rpc import COMPACT, DELETE_RANGE, PUT, RANGE, TXN, WATCH_PATH, Rpc
-
-LOCK = Rpc("/v3lockpb.Lock/Lock", v3lockpb.LockRequest, v3lockpb.LockResponse)
-UNLOCK = Rpc("/v3lockpb.Lock/Unlock", v3lockpb.UnlockRequest, v3lockpb.UnlockResponse)
+from tests.harness.rpc import COMPACT, DELETE_RANGE, LOCK, PUT, RANGE, TXN, UNLOCK, WATCH_PATH, Rpc
 
 BUDGET = 48 << 20
 SETTINGS: dict[str, Any] = {"max_request_bytes": 220_000, "memory_budget_bytes": BUDGET}

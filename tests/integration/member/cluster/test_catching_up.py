@@ -25,8 +25,8 @@ from kvorum.member.server.snapshots import index_aside, install, sending
 from kvorum.member.server.snapshots.install import SnapshotInstaller
 from kvorum.member.snap.errors import SnapError
 from tests.harness import wire
-from tests.harness.cluster import Node, TestCluster, cluster_of
 from tests.harness.embedded import story
+from tests.harness.inprocess_cluster import Node, TestCluster, cluster_of
 from tests.harness.parts import flat
 
 

@@ -15,8 +15,8 @@ from kvorum.member.membership import changes, quorum
 from kvorum.member.server.cluster import cluster_work
 from kvorum.member.server.consensus.proposer import Ignored
 from kvorum.member.server.errors import LostLog
-from tests.harness.cluster import Node, Refused, TestCluster, cluster_of
 from tests.harness.embedded import story
+from tests.harness.inprocess_cluster import Node, Refused, TestCluster, cluster_of
 
 LEASE = LeaseID(7)
 

@@ -9,8 +9,8 @@ import pytest
 
 from kvorum.member.raft.types import MsgType
 from kvorum.member.server.consensus.raftnode import RaftNode
-from tests.harness.cluster import cluster_of
 from tests.harness.embedded import story
+from tests.harness.inprocess_cluster import cluster_of
 
 
 @pytest.mark.interpreted_only

@@ -12,8 +12,8 @@ from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember, changes
 from kvorum.member.server import reactions
 from kvorum.member.server.errors import MemberRemoved
-from tests.harness.cluster import Refused, cluster_of
 from tests.harness.embedded import story
+from tests.harness.inprocess_cluster import Refused, cluster_of
 
 
 @pytest.fixture(autouse=True)

@@ -11,8 +11,8 @@ from kvorum.common import errors
 from kvorum.common.config import server as config_module
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.server.consensus import proposer as proposer_module
-from tests.harness.cluster import Refused, cluster_of
 from tests.harness.embedded import story
+from tests.harness.inprocess_cluster import Refused, cluster_of
 
 
 @story

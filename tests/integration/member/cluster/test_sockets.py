@@ -7,13 +7,12 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+from tests.harness.cluster import leader_of, start_cluster
 from tests.harness.embedded import story
-from tests.harness.member import Member as Process
-from tests.harness.member import MemberFactory, start_cluster
+from tests.harness.member import MemberFactory
 from tests.harness.rpc import HASH_KV, MEMBER_LIST, PUT, RANGE, STATUS
 from tests.harness.rpc import Client as RawClient
 from tests.harness.trio import Trio, trio
-from tests.harness.wait import wait_for
 
 ALL: dict[str, Any] = {"key": b"\0", "range_end": b"\0", "count_only": True}
 
@@ -73,36 +72,9 @@ async def test_a_database_goes_over_the_wire(tmp_path: Path) -> None:
         await check_same(three)
 
 
-def spawn_three(members: MemberFactory, kvorum: Path, tmp_path: Path) -> list[Process]:
-    trio = [members(kvorum, name=name, folder=tmp_path / name) for name in "abc"]
+def test_leaders_are_killed(members: MemberFactory, kvorum: Path) -> None:
+    trio = [members(kvorum, name=name) for name in "abc"]
     start_cluster(trio, "--heartbeat-interval=50", "--election-timeout=500")
-    return trio
-
-
-def leader_of(trio: list[Process]) -> Process:
-    """Waits until those that run agree on one of them."""
-    found: list[Process] = []
-
-    def agreed() -> bool:
-        statuses = {}
-        for member in trio:
-            if member.running:
-                with RawClient(member.endpoint) as client:
-                    statuses[member.name] = client.call(STATUS)
-        leaders = {status.leader for status in statuses.values()}
-        found[:] = [
-            member
-            for member in trio
-            if member.name in statuses and leaders == {statuses[member.name].header.member_id}
-        ]
-        return bool(found)
-
-    wait_for(agreed, "a leader")
-    return found[0]
-
-
-def test_leaders_are_killed(members: MemberFactory, kvorum: Path, tmp_path: Path) -> None:
-    trio = spawn_three(members, kvorum, tmp_path)
     count = 0
     for _ in range(2):
         leader = leader_of(trio)

@@ -11,8 +11,8 @@ from kvorum.common import errors
 from kvorum.member.backend.backend import RECORD_COST
 from kvorum.member.server import assembly, reactions
 from kvorum.member.server.consensus import raftnode
-from tests.harness.cluster import Node, Refused, cluster_of
 from tests.harness.embedded import story
+from tests.harness.inprocess_cluster import Node, Refused, cluster_of
 from tests.harness.stalling import stalled
 
 LIMIT = 100_000

@@ -40,11 +40,9 @@ from kvorum.sidecar.insight.others import Heard
 from tests.harness.embedded import config_of, member_on, story
 from tests.harness.loops import until
 from tests.harness.observing import insight_of
-from tests.harness.rpc import COMPACT, LEASE_GRANT, Rpc
+from tests.harness.rpc import COMPACT, LEASE_GRANT, ROLE_ADD
 from tests.integration.sidecar.backup.kept import Kept
 from tests.integration.sidecar.backup.writing import Writer, check
-
-ROLE_ADD = Rpc("/etcdserverpb.Auth/RoleAdd", pb.AuthRoleAddRequest, pb.AuthRoleAddResponse)
 
 
 @pytest.fixture(autouse=True)

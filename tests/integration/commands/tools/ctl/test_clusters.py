@@ -17,7 +17,8 @@ from kvorum.commands.tools.options import parse
 from kvorum.member.bootstrap.names import LookupFailed, SrvRecord
 from tests.harness.binaries import Binaries
 from tests.harness.certificates import Authority
-from tests.harness.member import Member, MemberFactory, start_cluster
+from tests.harness.cluster import start_cluster
+from tests.harness.member import Member, MemberFactory
 from tests.harness.wait import wait_for
 
 from .twins import QUICK_FLAGS, Printed, run_ours

@@ -23,8 +23,9 @@ from typing import NamedTuple
 from kvorum.commands.tools import ctl
 from kvorum.commands.tools.ctl.main import main
 from tests.harness.binaries import Binaries
+from tests.harness.cluster import start_all
 from tests.harness.forked import Forked
-from tests.harness.member import Member, MemberFactory, start_all
+from tests.harness.member import Member, MemberFactory
 from tests.harness.ports import free_port
 from tests.harness.wait import wait_for
 

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.member import MemberFactory, start_all
+from tests.harness.cluster import start_all
+from tests.harness.member import MemberFactory
 from tests.harness.wait import wait_for
 from tests.integration.member.api.gateway.recorded import (
     Answer,
