@@ -11,7 +11,7 @@ from hypothesis import settings
 from tests.harness.binaries import Binaries, kvorum_binary, reference_binaries
 from tests.harness.etcd37 import etcd37, is_built, tools37
 from tests.harness.member import MemberFactory
-from tests.harness.need import allow, need
+from tests.harness.need import need
 from tests.harness.network import Network, why_not
 from tests.harness.seeds import session_seed
 from tests.harness.tls_front import WITH_TLS, encrypting
@@ -81,9 +81,9 @@ def network() -> Iterator[Network]:
 def new_etcd(pytestconfig: pytest.Config) -> Path:
     """A real etcd 3.7, if there is one: to build it takes minutes, and is done only when asked."""
     wanted = pytestconfig.getoption("long")
-    allow(is_built() or bool(wanted), "etcd 3.7 was not built: make etcd37")
+    need(is_built() or bool(wanted), "etcd 3.7 was not built: make etcd37")
     path, why = etcd37()
-    allow(path is not None, why)
+    need(path is not None, why)
     assert path is not None
     return path
 
@@ -92,6 +92,6 @@ def new_etcd(pytestconfig: pytest.Config) -> Path:
 def new_reference(new_etcd: Path) -> Binaries:
     """The real etcd 3.7 with its etcdctl and etcdutl, on the same terms as ``new_etcd``."""
     found, why = tools37()
-    allow(found is not None, why)
+    need(found is not None, why)
     assert found is not None
     return found

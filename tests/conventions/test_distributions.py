@@ -83,11 +83,13 @@ def run(site: Path, *arguments: str) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_etcd3_needs_only_the_client(site: Path) -> None:
     shutil.copytree(ROOT / "compat" / "src" / "etcd3", site / "etcd3")
     assert run(site, "-c", "import etcd3; etcd3.client().close(); exit('done')") == "done\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["kvorum", "kvorumctl", "kvorumutl"])
 def test_a_command_says_how_to_install_the_server(site: Path, command: str) -> None:
     output = run(site, "-c", f"from kvorum.scripts import {command}; {command}()")

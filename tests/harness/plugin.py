@@ -25,7 +25,7 @@ FIXTURE_MARKERS: Final = {
     "browser": "browser",
     "network": "root",
 }
-NOT_QUICK: Final = frozenset({"slow", *FIXTURE_MARKERS.values()})
+NOT_QUICK: Final = frozenset({"slow", "long", *FIXTURE_MARKERS.values()})
 MAX_WORKERS: Final = 12
 LOG_FILES: Final = 10
 LOG_LINES: Final = 30
@@ -116,6 +116,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("long") and not item.config.getoption("long"):
+        pytest.skip("needs --long")
     random.seed(f"{seeds.session_seed()} {item.nodeid}")
 
 

@@ -1,4 +1,4 @@
-"""What only matters under gevent. ``make test-gevent`` runs the client's other tests under it."""
+"""What only matters under gevent. ``make test-gevent`` runs other client tests under it."""
 
 from __future__ import annotations
 

@@ -218,6 +218,7 @@ WRITES: dict[str, Callable[[Client, bool], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED])
 @pytest.mark.parametrize("write", WRITES)
 def test_a_write_is_sent_again_if_that_is_harmless(

@@ -7,6 +7,8 @@ import os
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.harness.certificates import Authority
 from tests.harness.member import MemberFactory
 from tests.harness.portable import python
@@ -22,6 +24,7 @@ def run(program: str, **variables: str) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_the_tests_for_other_systems_pass_over_tls(
     members: MemberFactory, kvorum: Path, tmp_path: Path
 ) -> None:

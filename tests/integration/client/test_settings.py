@@ -165,6 +165,7 @@ def test_what_is_shown_has_no_password() -> None:
     assert "Client" in dir(import_module("kvorum"))
 
 
+@pytest.mark.slow
 def test_certificates_are_taken_up_when_their_files_change(
     members: MemberFactory, kvorum: Path, tmp_path: Path
 ) -> None:

@@ -210,7 +210,9 @@ with embed.run(**settings) as member, Client(member.client_url) as db:
     ("library", "patch"),
     [
         ("gevent", "from gevent import monkey; monkey.patch_all()"),
-        ("eventlet", "import eventlet; eventlet.monkey_patch()"),
+        pytest.param(
+            "eventlet", "import eventlet; eventlet.monkey_patch()", marks=pytest.mark.slow
+        ),
     ],
     ids=["gevent", "eventlet"],
 )

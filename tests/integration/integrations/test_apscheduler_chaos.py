@@ -82,6 +82,7 @@ def kill_leader(members: list[Member]) -> None:
     member.start()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("server", ["kvorum", "new_etcd"])
 def test_ten_thousand_runs(
     server: str,
@@ -89,8 +90,6 @@ def test_ten_thousand_runs(
     tmp_path: Path,
     request: pytest.FixtureRequest,
 ) -> None:
-    if not request.config.getoption("long"):
-        pytest.skip("needs --long")
     members = [store_factory(request.getfixturevalue(server), name=name) for name in "abc"]
     (log := tmp_path / "runs").touch()
     faults: Counter[str] = Counter()

@@ -176,6 +176,7 @@ def often(task: str, **options: Any) -> dict[str, Any]:
     return {"task": task, "schedule": 0.05, "options": {"catch_up": 600} | options}
 
 
+@pytest.mark.slow
 def test_entries_change_while_it_runs(site: Site) -> None:
     site.beat(site.app(clock=often("clock"), fixed=often("fixed")))
     site.wait("clock")
@@ -319,6 +320,7 @@ def test_a_leader_without_a_broker_steps_down(site: Site, caplog: pytest.LogCapt
     assert ms(site.sent("a")[0].headers["due"]) == start.json()["due"] + 50
 
 
+@pytest.mark.slow
 def test_a_leader_whose_broker_hangs_is_replaced(site: Site) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         app = site.app(f"redis://127.0.0.1:{silent.getsockname()[1]}", a=often("a"))

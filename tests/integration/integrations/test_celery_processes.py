@@ -199,6 +199,7 @@ def running(
         yield site
 
 
+@pytest.mark.slow
 def test_a_frozen_leader_repeats_and_a_killed_one_loses(store: Member, tmp_path: Path) -> None:
     with running(tmp_path, [store], machines=2, entries=1, every=0.2, ttl=2) as site:
         site.fault("pause", "least")
@@ -209,13 +210,12 @@ def test_a_frozen_leader_repeats_and_a_killed_one_loses(store: Member, tmp_path:
         assert site.dropped() == found["least"].doubled >= 1
 
 
+@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("binary", ["kvorum", pytest.param("new_etcd", marks=pytest.mark.etcd)])
 def test_ten_thousand_runs_in_each_mode(
     binary: str, members: MemberFactory, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    if not request.config.getoption("long"):
-        pytest.skip("takes up to twelve minutes on a busy machine: --long")
     servers = [members(request.getfixturevalue(binary), name=name) for name in "abc"]
     # Clients must not discover a way around the isolation.
     start_cluster(servers, "--unsafe-no-fsync", "--advertise-client-urls=http://127.0.0.1:1")

@@ -134,6 +134,7 @@ def local_zone(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     time.tzset()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("local_zone")
 @pytest.mark.parametrize("zone", [*ZONES, "local"])
 def test_celerys_schedules(clock: SimpleNamespace, zone: str) -> None:
@@ -180,6 +181,7 @@ ENTRIES: dict[str, tuple[dict[str, Any], bool]] = {
 """Entries, and whether `Entries` can store them. All of them work in ``beat_schedule``."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ENTRIES)
 def test_celerys_messages(url: str, name: str) -> None:
     changes, is_storable = ENTRIES[name]
@@ -324,6 +326,7 @@ JOBS: dict[str, tuple[Any, Any, list[object], bool]] = {
 """The executor, the function, its further arguments, and whether the job can be stored."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", JOBS)
 def test_apschedulers_executors_and_arguments(url: str, name: str, tmp_path: Path) -> None:
     executor, function, args, is_storable = JOBS[name]

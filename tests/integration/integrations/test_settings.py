@@ -106,6 +106,7 @@ def test_changes_arrive_after_servers_and_hooks_fail(kvorum_cluster: Cluster) ->
     asyncio.run(follow())
 
 
+@pytest.mark.slow
 def test_the_examples_for_fastapi_and_django_serve_requests(store_of_ours: Member) -> None:
     page = (ROOT / "docs" / "settings.md").read_text()
     program = "".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL))

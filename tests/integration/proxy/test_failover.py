@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import signal
 from contextlib import closing
-from itertools import count
+from itertools import count, product
 from time import monotonic
 
 import pytest
@@ -95,16 +95,20 @@ class Load:
         assert [event for event in self.seen if event[0] <= last] == expected
 
 
-@pytest.mark.parametrize("failure", ["SIGKILL", "SIGSTOP"])
-@pytest.mark.parametrize("role", ["leader", "follower"])
-@pytest.mark.parametrize("command", ["gateway", "grpc-proxy"])
+@pytest.mark.parametrize(
+    ("command", "role", "failure"),
+    [
+        pytest.param(*case, marks=() if case in DEFAULT else pytest.mark.long)
+        for case in product(
+            ("gateway", "grpc-proxy"), ("leader", "follower"), ("SIGKILL", "SIGSTOP")
+        )
+    ],
+)
 @story
 async def test_the_member_in_use_fails(
     members: MemberFactory, pytestconfig: pytest.Config, *, command: str, role: str, failure: str
 ) -> None:
     long = pytestconfig.getoption("long")
-    if not long and (command, role, failure) not in DEFAULT:
-        pytest.skip("needs --long")
     cluster, load, writes = three(members), Load(), 1500 if long else 150
     # The gateway knows nothing about calls, so its clients have to notice a member that hangs.
     limits = Limits(keepalive_interval=6.0, keepalive_timeout=2.0, handshake_timeout=2.0)
@@ -171,6 +175,7 @@ async def test_a_watch_is_created_while_the_member_fails(members: MemberFactory)
         assert await stream.revisions(await caller.put(b"second")) == [2]
 
 
+@pytest.mark.slow
 @story
 async def test_streams_outlast_a_time_without_a_quorum(members: MemberFactory) -> None:
     """A watch that was opened again would find its revision compacted."""
@@ -192,6 +197,7 @@ async def test_streams_outlast_a_time_without_a_quorum(members: MemberFactory) -
         assert await quiet.revisions(written) == [written]
 
 
+@pytest.mark.slow
 @story
 async def test_a_dead_connection_to_the_only_member_is_replaced(members: MemberFactory) -> None:
     member, relays = single(members), []

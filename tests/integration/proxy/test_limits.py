@@ -136,6 +136,7 @@ async def test_each_client_leaves_a_share_for_the_next(
         assert await watch.revisions(written) == [written]
 
 
+@pytest.mark.slow
 @story
 @pytest.mark.parametrize("is_cached", [False, True])
 async def test_large_reads_wait_for_memory(members: MemberFactory, is_cached: bool) -> None:

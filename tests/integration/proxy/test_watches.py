@@ -263,6 +263,7 @@ async def test_an_event_above_the_limit_ends_the_call(
             await stream.next()
 
 
+@pytest.mark.slow
 @story
 async def test_leaving_with_many_watches_does_not_disturb_others(members: MemberFactory) -> None:
     """A member closes a connection that resets more than 2,000 calls at once."""
@@ -298,6 +299,7 @@ async def test_leaving_with_many_other_calls_does_not_disturb_others(
         assert calls(member, "Watch") == before, "the remaining feed had to reconnect"
 
 
+@pytest.mark.slow
 @story
 async def test_only_calls_that_require_a_leader_end_without_one(members: MemberFactory) -> None:
     cluster = three(members)

@@ -211,6 +211,7 @@ def check_rate(permits: list[tuple[float, float]]) -> None:
         assert sum(first <= start and end < first + PER for start, end in permits) <= LIMIT, first
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(3600)
 def test_recipes_go_through_trouble(
     kvorum_factory: Factory, seed: int, pytestconfig: pytest.Config

@@ -47,6 +47,7 @@ def content(replica: Replica, revision: int) -> dict[bytes, bytes]:
     return {kv.key: kv.value for kv in map(mvccpb.KeyValue.FromString, found)}
 
 
+@pytest.mark.slow
 def test_while_a_member_writes_indexes_and_compacts(member: Member) -> None:
     seed = session_seed()
     chance, db, replica = random.Random(seed), Client(member.endpoint), open_replica(member)

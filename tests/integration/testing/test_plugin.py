@@ -8,6 +8,8 @@ import shutil
 import signal
 from pathlib import Path
 
+import pytest
+
 from tests.harness.project import Project, outcome
 
 PROGRAMS = Path(__file__).parent / "programs"
@@ -20,6 +22,7 @@ def run(project: Project, *programs: str, arguments: tuple[str, ...] = ()) -> st
     return project.test(*arguments)
 
 
+@pytest.mark.slow
 def test_whatever_a_test_is_like_it_has_an_empty_store(project: Project) -> None:
     """With any loop or none, and in each process of xdist. And what `make check` reads of the types
     is true."""
@@ -28,6 +31,7 @@ def test_whatever_a_test_is_like_it_has_an_empty_store(project: Project) -> None
     assert list(project.temporary.glob("kvorum-*")) == []
 
 
+@pytest.mark.slow
 def test_nothing_outlives_tests_that_are_killed(project: Project) -> None:
     """Not even when pytest has no time to end anything, and a fork of it goes on. Before that, next
     to nothing is imported for a test that wants no etcd."""

@@ -67,6 +67,7 @@ def test_a_seed_is_the_same_every_time_and_everywhere(reports: list[Report]) -> 
     assert done.stdout == f"{reports[0].fingerprint}\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", QUICK_BUGS)
 def test_a_planted_bug_is_found(name: str) -> None:
     bug = BUGS[name]

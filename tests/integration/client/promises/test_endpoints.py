@@ -57,6 +57,7 @@ CALLS: dict[str, Callable[[Client], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("address", ["mute", "full", "127.0.0.1:1", "nobody.invalid:2379"])
 def test_a_wrong_address_is_told_within_the_timeout(
@@ -67,6 +68,7 @@ def test_a_wrong_address_is_told_within_the_timeout(
         CALLS[call](db)
 
 
+@pytest.mark.slow
 def test_a_server_that_answers_is_found_behind_those_that_do_not(
     full: str, cluster: Cluster
 ) -> None:
@@ -161,6 +163,7 @@ def let_in_root_only(endpoint: str) -> None:
         db.auth.enable()
 
 
+@pytest.mark.slow
 def test_without_a_majority_nobody_is_told_that_he_is_nobody(kvorum_factory: Factory) -> None:
     """The member cannot log anybody in then."""
     with kvorum_factory.cluster(3, bcrypt_cost=4) as cluster:

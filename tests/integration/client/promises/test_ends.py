@@ -158,6 +158,7 @@ def test_a_call_that_would_wait_for_its_own_thread_is_refused(db: Client, call: 
         assert told.wait(PATIENCE)
 
 
+@pytest.mark.slow
 def test_a_mirror_that_gets_too_old_says_so(cluster: Cluster) -> None:
     stale, fresh = threading.Event(), threading.Event()
     with (

@@ -75,6 +75,7 @@ def tracing(at_line: Callable[[Line], object], files: str = SOURCE) -> Iterator[
         yield
     finally:
         sys.settrace(None)
+        thread = None  # suspended frames keep `trace`, and may be resumed during a later call
 
 
 def blocking(member: Member, kind: str) -> None:
@@ -146,6 +147,7 @@ def interrupt() -> None:
     raise Planted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("story", [blocking, in_a_loop])
 def test_an_interrupt_at_any_line(member: Member, story: Story) -> None:
     points = lines(member, story)
@@ -252,6 +254,7 @@ async def work_in_a_loop(endpoint: str, parents: AsyncClient) -> None:
         await db.get("child")
 
 
+@pytest.mark.slow
 @posix_only("fork")
 def test_a_fork_at_any_line_in_a_loop(member: Member) -> None:
     """Each child works with a loop of its own and ends as those of multiprocessing do; the parent
@@ -293,6 +296,7 @@ def test_a_fork_at_any_line_in_a_loop(member: Member) -> None:
     assert not any(forked.values()), [line for line, status in forked.items() if status]
 
 
+@pytest.mark.slow
 @posix_only("fork")
 def test_a_fork_at_any_line(member: Member) -> None:
     """The child ends, and the parent has what it had."""

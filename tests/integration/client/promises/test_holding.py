@@ -76,6 +76,7 @@ def test_the_body_is_cancelled(cluster: Cluster) -> None:
         asyncio.run(lead())
 
 
+@pytest.mark.slow
 def test_what_is_announced_is_there_again_after_an_outage(cluster: Cluster) -> None:
     with Client(*cluster.endpoints) as db, db.announce("service/1", "here", ttl=TTL):
         for member in cluster.members:

@@ -10,6 +10,8 @@ from collections import Counter
 from collections.abc import Sequence
 from itertools import count, groupby
 
+import pytest
+
 from kvorum import AsyncClient, Change, Client, Entry, OutcomeUnknown, Put, Unavailable
 from kvorum.testing import Cluster
 from kvorum.testing.history import Event, KeyValue
@@ -71,6 +73,7 @@ async def watched_too(endpoints: list[str], changes: list[Change]) -> None:
                     changes.pop()
 
 
+@pytest.mark.slow
 def test_no_change_is_lost_doubled_or_out_of_order(cluster: Cluster, seconds: float) -> None:
     over = threading.Event()
     told: list[Change] = []
@@ -171,6 +174,7 @@ def pair_of(entry: Entry) -> KeyValue:
     )
 
 
+@pytest.mark.slow
 def test_a_mirror_is_true_again_after_every_trouble(troubled: Cluster, seconds: float) -> None:
     with Client(*troubled.endpoints, timeout=10) as db, db.mirror(prefix="k") as copy:
         end = time.monotonic() + seconds

@@ -308,6 +308,7 @@ class TestMember:
         member.start()
         member.stop()
 
+    @pytest.mark.slow
     def test_a_signal_ends_it_though_its_disk_hangs(
         self, kvorum: Path, members: MemberFactory
     ) -> None:
@@ -350,6 +351,7 @@ def test_settings_that_nobody_needs_stop_no_start(
     members(request.getfixturevalue(program), flags=flags).start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", ["kvorum", "new_etcd"])
 def test_one_that_waits_for_a_majority_answers_probes(
     members: MemberFactory, program: str, request: pytest.FixtureRequest

@@ -29,6 +29,7 @@ def test_what_has_no_shape_is_escaped(text: str | bytes, seen: str) -> None:
     assert shown(text) == seen
 
 
+@pytest.mark.slow
 @given(st.one_of(st.text(), st.binary()))
 def test_any_text_is_one_harmless_line(text: str | bytes) -> None:
     assert shown(text).replace("\xa0", " ").isprintable()

@@ -103,6 +103,7 @@ async def taken_up(cluster: embed.Cluster, before: list[object]) -> None:
     await until(lambda: not set(map(id, before)) & set(map(id, contexts(cluster))))
 
 
+@pytest.mark.slow
 @story
 async def test_members_take_other_certificates_up_under_load(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -163,6 +163,7 @@ async def fingerprint(client: Client) -> tuple[Any, ...]:
     return (await client.call(HASH_KV, revision=revision)).hash, revision, list(now.kvs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @story
 async def test_no_request_ends_a_member_now_or_at_its_next_start(tmp_path: Path, seed: int) -> None:

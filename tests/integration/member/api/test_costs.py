@@ -8,6 +8,8 @@ import tracemalloc
 from collections.abc import Awaitable, Sequence
 from pathlib import Path
 
+import pytest
+
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.embed import Member
 from tests.harness.embedded import serving, story
@@ -51,6 +53,7 @@ async def test_a_client_has_few_writes_in_the_log_that_read_large_values(tmp_pat
         assert 0 < await most_in_log(member, writes) <= 9
 
 
+@pytest.mark.slow
 @story
 async def test_canceled_logins_are_freed_without_the_garbage_collector(tmp_path: Path) -> None:
     async with serving(tmp_path) as (member, client):

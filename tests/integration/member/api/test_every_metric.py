@@ -9,6 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+import pytest
+
 from kvorum.common import errors
 from kvorum.common.instruments import Histogram
 from kvorum.common.net.dialer import Dialer
@@ -108,6 +110,7 @@ def moved(members: Iterable[Member]) -> set[str]:
     return found
 
 
+@pytest.mark.slow
 @story
 async def test_every_metric_is_moved_by_some_work(tmp_path: Path) -> None:
     settings: dict[str, Any] = {

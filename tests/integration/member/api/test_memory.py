@@ -106,6 +106,7 @@ async def test_a_slow_reader_cannot_block_compaction(
         assert await ending(stream) == status(errors.SlowReader)
 
 
+@pytest.mark.slow
 @story
 async def test_clients_that_do_not_read_leave_room_for_others(tmp_path: Path) -> None:
     async with filled(tmp_path, 50) as (_, client, budget):
@@ -237,6 +238,7 @@ async def test_a_dropped_response_does_not_look_like_a_refused_write(tmp_path: P
         assert (await client.call(RANGE, key=b"written")).count == 1
 
 
+@pytest.mark.slow
 @story
 async def test_waiting_responses_do_not_keep_their_connection_from_being_read(
     tmp_path: Path,
@@ -268,8 +270,10 @@ async def test_a_lock_is_not_granted_while_its_connection_is_closing(tmp_path: P
         waiting = asyncio.ensure_future(leaving.call(LOCK, name=b"job"))
         await until(lambda: member.server.state.hub.watcher_total == 2)
         (stream,) = member.server.state.hub.streams
-        stream.sink._call.conn.closed = True  # its calls have not been canceled yet
+        connection = stream.sink._call.conn
+        connection.closed = True  # its calls have not been canceled yet
         await client.call(UNLOCK, key=held.key)
         await client.call(LOCK, name=b"job", timeout=20)
+        connection.closed = False
         await leaving.close()
         await asyncio.gather(waiting, return_exceptions=True)

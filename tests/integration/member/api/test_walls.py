@@ -187,6 +187,7 @@ async def _fail_at(member: Member, point: CodeType, request: Request) -> bool:
     return hit
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted_only
 def test_a_failure_where_clients_are_served_ends_no_member() -> None:
     uvloop.run(_fail_everywhere())

@@ -49,6 +49,7 @@ def recovers(member: Member) -> None:
     assert "hidden" not in text
 
 
+@pytest.mark.slow
 def test_a_record_that_makes_no_sense(member: Member) -> None:
     """What it holds stays out of the log."""
     backend = Backend(member.database())

@@ -387,6 +387,7 @@ POINTS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted_only
 @pytest.mark.parametrize("point", POINTS)
 @story

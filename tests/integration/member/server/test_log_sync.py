@@ -37,6 +37,7 @@ def start() -> Start:
     return KernelSync.start
 
 
+@pytest.mark.slow
 @story
 async def test_members_come_and_go_and_leave_nothing_open(
     tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch

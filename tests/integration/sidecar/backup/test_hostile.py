@@ -55,6 +55,7 @@ def _revisions() -> Iterator[bytes]:
     yield from [some.SerializeToString()] * 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("content", [_one_record, _leases, _revisions])
 def test_changes_that_need_much_memory(
     tmp_path: Path, content: type[Iterator[bytes]], monkeypatch: pytest.MonkeyPatch

@@ -6,6 +6,8 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from kvorum import Client
 from kvorum.common.pb import insightpb as pb
 from kvorum.sidecar.insight.traffic_past import Sender, Usage
@@ -34,6 +36,7 @@ def finding(asked: Member, rule: str, *, of: str = "", ended: bool = False) -> p
     return wait_for(look, rule)
 
 
+@pytest.mark.slow
 def test_a_member_that_is_killed_and_comes_back(kvorum_cluster: Cluster) -> None:
     left, killed, other = kvorum_cluster.members
     diagnosis(left)

@@ -115,6 +115,7 @@ def asked(member: Member, **fields: Any) -> pb.EventsResponse:
     return ask(member, "Events", pb.EventsRequest(**fields), pb.EventsResponse)
 
 
+@pytest.mark.slow
 def test_all_members_tell_of_an_event_and_it_is_told_once(kvorum_cluster: Cluster) -> None:
     former = kvorum_cluster.leader()
     other = next(member for member in kvorum_cluster.members if member is not former)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
+import pytest
+
 from kvorum.common import errors
 from kvorum.common.h2.server.http import HttpRequest, HttpResponse
 from kvorum.common.pb import authpb, insightpb
@@ -60,6 +62,7 @@ async def test_large_values_are_left_out(tmp_path: Path) -> None:
         assert [v.value_size for v in found.versions] == [600_000] * 3
 
 
+@pytest.mark.slow
 @story
 async def test_members_put_together_what_each_has_noted() -> None:
     async with Cluster(3, unsafe_no_fsync=True) as cluster:
@@ -146,6 +149,7 @@ async def test_other_members_are_told_no_keys(tmp_path: Path) -> None:
         assert statuses == {"Tree": 404, "Versions": 404, "Rights": 404, "Writers": 200}
 
 
+@pytest.mark.slow
 @story
 async def test_locks_and_leases() -> None:
     async with Cluster(3, unsafe_no_fsync=True) as cluster:

@@ -9,6 +9,8 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
+import pytest
+
 from kvorum.common.config import parse_urls
 from kvorum.common.net.credentials import Credentials
 from kvorum.common.net.dialer import Dialer
@@ -47,6 +49,7 @@ async def test_nobody_listens() -> None:
     assert await silence(f"http://127.0.0.1:{free_port()}") == "connection refused"
 
 
+@pytest.mark.slow
 @story
 async def test_somebody_listens_and_says_nothing() -> None:
     async def hold(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -139,6 +139,7 @@ def test_what_a_compaction_would_free_is_what_it_frees(tmp_path: Path) -> None:
     assert last.freed[seconds] == before - sum(site.stored()[1:]), seed
 
 
+@pytest.mark.slow
 def test_a_crowd_of_changes_is_counted_by_some(tmp_path: Path) -> None:
     site = Site(tmp_path)
     site.put(b"/a/x", 0)

@@ -43,6 +43,7 @@ def run(program: str, *args: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.root
 def test_all_memory_is_locked_and_what_is_mapped_later(tmp_path: Path) -> None:
     done = run(LOCKS, tmp_path / "db")
     if "cannot lock memory" in done.stderr:

@@ -128,6 +128,7 @@ class Member:
             self.progress.set()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_slices")
 @pytest.mark.parametrize("seed", range(2))
 @story

@@ -137,6 +137,7 @@ HARM: Final[dict[str, Callable[[Path], None]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("harm", HARM)
 def test_a_file_that_was_harmed(folder: Path, harm: str) -> None:
     HARM[harm](folder / "index.mdb")
@@ -155,6 +156,7 @@ def answers(store: Store) -> list[object]:
     ]
 
 
+@pytest.mark.slow
 def test_a_flipped_bit(folder: Path) -> None:
     """Wherever it is, no answer is wrong: it does not matter, or it is noticed, and the next start
     makes the file anew."""
@@ -215,6 +217,7 @@ def test_the_file_of_another_member(folder: Path, tmp_path: Path) -> None:
     check(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("harm", HARM)
 def test_the_file_that_a_leader_has_sent(folder: Path, harm: str) -> None:
     """It takes the place of one that does not fit."""
@@ -354,6 +357,7 @@ def compare_with_a_new_index(store: Store) -> None:
     store.backend.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["nothing", "the request", "the answer", "all progress"])
 def test_another_process_writes_the_index(
     folder: Path, monkeypatch: pytest.MonkeyPatch, lost: str

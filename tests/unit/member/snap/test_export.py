@@ -117,6 +117,7 @@ print(size, peak() - before)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
 @pytest.mark.parametrize("value_size", [300, 1 << 20])
 def test_memory_does_not_grow_with_the_database(tmp_path: Path, value_size: int) -> None:

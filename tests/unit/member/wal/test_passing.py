@@ -46,7 +46,9 @@ def make(directory: Path, seed: int, segment_size: int = SEGMENT) -> Sound:
             if logged := draw.random() < 0.3:
                 state = HardState(term, 1, commit)
             log.write(log.encode(state if logged else None, new))
-            entries = [e for e in entries if e.index <= last] + new
+            while entries and entries[-1].index > last:
+                entries.pop()
+            entries += new
             last = entries[-1].index
             commit = draw.randrange(commit, last + 1)
         if draw.random() < 0.1:  # from the leader, ahead of the log
@@ -75,6 +77,7 @@ def opened(directory: Path, snapshot: SnapshotRecord) -> ReadResult:
     return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("segment_size", [SEGMENT, SEGMENT // 64])
 def test_what_follows_a_snapshot_is_complete(tmp_path: Path, seed: int, segment_size: int) -> None:
@@ -94,6 +97,7 @@ def damaged(sound: Sound, directory: Path, position: int, change: int) -> Path:
     return directory
 
 
+@pytest.mark.slow
 def test_damage_among_the_entries_that_a_snapshot_has(tmp_path: Path) -> None:
     """It may be refused or without effect, and never costs an entry that is wanted."""
     sound = make(tmp_path / "wal", 1)

@@ -60,6 +60,7 @@ def test_a_cluster_that_is_well_and_one_that_is_not(kvorum_cluster: Cluster) -> 
     assert lines[0] == "FAILING  Writes are refused: 1 of 3 members up, 2 needed"
 
 
+@pytest.mark.slow
 def test_the_other_members_are_asked_if_the_local_one_is_frozen(
     kvorum_cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -73,6 +74,7 @@ def test_the_other_members_are_asked_if_the_local_one_is_frozen(
     assert f"WARNING  {frozen.name} is not responding".encode() in done.out
 
 
+@pytest.mark.slow
 def test_a_sidecar_that_hangs_is_not_an_outage(members: MemberFactory) -> None:
     member = members(OURS).start()
     assert ctl([member.endpoint], "events", "--command-timeout=60s")[1] == 0
@@ -86,6 +88,7 @@ def test_a_sidecar_that_hangs_is_not_an_outage(members: MemberFactory) -> None:
     assert code == 1
 
 
+@pytest.mark.slow
 def test_a_user_without_a_majority(kvorum_cluster: Cluster) -> None:
     """Nobody can log in then, and this is when it matters."""
     at = kvorum_cluster.endpoints

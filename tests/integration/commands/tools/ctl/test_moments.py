@@ -32,6 +32,7 @@ def keys(server: Member, prefix: str) -> dict[str, str]:
     return found
 
 
+@pytest.mark.slow
 def test_undo_from_history_and_from_an_archive(
     kvorum: Path, members: MemberFactory, tmp_path: Path
 ) -> None:

@@ -173,6 +173,7 @@ async def test_a_slow_reader_costs_bounded_memory(tmp_path: Path) -> None:
         await until_no_watch(member)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["body", "messages", "pings"])
 @story
 async def test_a_flood_of_messages_takes_turns_with_others(
