@@ -2,7 +2,7 @@
 # Creates a cluster on machines with systemd, over SSH as root: sh deploy/cluster.sh n1 n2 n3
 # Kvorum must be installed on each machine, for all users. Existing members are kept, so you can add n4 later with:
 # sh deploy/cluster.sh n1 n4
-# This script was never tested on real machines: tests/interop runs it with scripts that replace ssh and systemctl.
+# This script was never tested on real machines: tests/e2e/deploy runs it with scripts that replace ssh and systemctl.
 set -eu
 there=$(cat <<'HERE'
     set -eu

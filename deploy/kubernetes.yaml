@@ -1,5 +1,5 @@
 # Three members, as many as you scale it to later: kubectl apply -f deploy/kubernetes.yaml
-# No test has a cluster of Kubernetes. tests/e2e/deploy holds this against its schemas, and tests/interop
+# No test has a cluster of Kubernetes. tests/e2e/deploy holds this against its schemas, and
 # runs the script below in networks of their own.
 apiVersion: apps/v1
 kind: StatefulSet
