@@ -192,9 +192,11 @@ jobs:
           subject-path: dist/*
       - id: sbom
         run: |
-          echo "client=$(echo dist/kvorum-*.cdx.json)" >> "$GITHUB_OUTPUT"
-          echo "server=$(echo dist/kvorum_server-*.cdx.json)" >> "$GITHUB_OUTPUT"
-          echo "etcd3=$(echo dist/kvorum_etcd3-*.cdx.json)" >> "$GITHUB_OUTPUT"
+          {
+            echo "client=$(echo dist/kvorum-*.cdx.json)"
+            echo "server=$(echo dist/kvorum_server-*.cdx.json)"
+            echo "etcd3=$(echo dist/kvorum_etcd3-*.cdx.json)"
+          } >> "$GITHUB_OUTPUT"
       - uses: actions/attest-sbom@v3
         with:
           subject-path: dist/kvorum-*.whl
