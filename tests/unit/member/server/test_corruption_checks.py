@@ -14,7 +14,7 @@ from kvorum.member.server.cluster import corruption
 from kvorum.member.server.cluster.corruption import WHOLE_CLUSTER, CorruptionChecks
 from kvorum.member.server.cluster.peer_hashes import ClusterMismatch, PeerHash
 from kvorum.member.server.errors import CorruptMember
-from tests.e2e.corruption.corruption_kit import quiet_lines
+from tests.unit.member.server.corruption_kit import quiet_lines
 
 LEADER, B, C, D, E = (MemberID(number) for number in range(0xA, 0xF))
 Answer = tuple[int, int, int] | Exception | None

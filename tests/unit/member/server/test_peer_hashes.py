@@ -21,9 +21,9 @@ from kvorum.member.server.cluster.peer_hashes import (
     PeerHash,
     PeerHashes,
 )
-from tests.e2e.corruption.corruption_kit import quiet_lines
 from tests.harness.buckets import DictBuckets
 from tests.harness.loops import story
+from tests.unit.member.server.corruption_kit import quiet_lines
 
 ME, B, C = MemberID(0xA), MemberID(0xB), MemberID(0xC)
 
