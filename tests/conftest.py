@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -25,6 +26,14 @@ settings.load_profile("kvorum")
 def _tls_everywhere(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     with encrypting(tmp_path_factory.mktemp("front")):
         yield
+
+
+@pytest.fixture(autouse=True)
+def _default_logging() -> Iterator[None]:
+    """Commands that run in this process change its log format."""
+    yield
+    if log := sys.modules.get("kvorum.common.log"):
+        log.configure()
 
 
 @pytest.fixture(scope="session")

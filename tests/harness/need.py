@@ -6,6 +6,8 @@ import os
 
 import pytest
 
+__tracebackhide__ = True  # so that a skip is reported with the line of its test
+
 
 def in_ci() -> bool:
     return os.environ.get("CI", "").lower() in {"1", "true", "yes"}

@@ -51,12 +51,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Use two workers per core, because the tests mostly wait. Use none for a single file, or if
-    the output is to be seen."""
+    """Use several workers per core, because the tests often wait, and the slow ones more so. Use
+    none for a single file, or if the output is to be seen."""
     is_one_file = len(config.args) == 1 and not Path(config.args[0]).is_dir()
     if is_one_file or config.getoption("capture") == "no":
         return 0
-    return min(MAX_WORKERS, 2 * len(os.sched_getaffinity(0)))
+    per_core = 3 if config.option.file_or_dir and not config.option.markexpr else 2
+    return min(MAX_WORKERS, per_core * len(os.sched_getaffinity(0)))
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -108,6 +109,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         for fixture in FIXTURE_MARKERS.keys() & getattr(item, "fixturenames", ()):
             item.add_marker(FIXTURE_MARKERS[fixture])
+        if item.get_closest_marker("long") and not config.getoption("long"):
+            item.add_marker(pytest.mark.skip(reason="needs --long"))
         is_excluded = any(mark.name in excluded for mark in item.iter_markers())
         (deselected if is_excluded else selected).append(item)
     config.hook.pytest_deselected(items=deselected)
@@ -116,8 +119,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    if item.get_closest_marker("long") and not item.config.getoption("long"):
-        pytest.skip("needs --long")
     random.seed(f"{seeds.session_seed()} {item.nodeid}")
 
 

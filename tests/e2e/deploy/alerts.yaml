@@ -1,5 +1,5 @@
 # For `promtool test rules`: series that fire each alert of deploy/prometheus-rules.yaml, beside a member that is well.
-rule_files: [../../deploy/prometheus-rules.yaml]
+rule_files: [../../../deploy/prometheus-rules.yaml]
 evaluation_interval: 1m
 tests:
   - name: one of three is down

@@ -60,7 +60,7 @@ class Member:
                 long_reads=None,
                 auth=SimpleNamespace(enabled=False),
             ),
-            users=SimpleNamespace(callers=None),
+            users=SimpleNamespace(callers=SimpleNamespace(check_permission=lambda *_: None)),
             reporter=SimpleNamespace(calls=None),
             consensus=SimpleNamespace(
                 proposer=None,

@@ -263,6 +263,7 @@ async def test_a_client_with_its_share_can_still_unlock(tmp_path: Path) -> None:
         assert member.server.state.store.get(held.key) is None
 
 
+@pytest.mark.slow
 @story
 async def test_a_lock_is_not_granted_while_its_connection_is_closing(tmp_path: Path) -> None:
     async with filled(tmp_path, 0) as (member, client, _):
@@ -270,10 +271,8 @@ async def test_a_lock_is_not_granted_while_its_connection_is_closing(tmp_path: P
         waiting = asyncio.ensure_future(leaving.call(LOCK, name=b"job"))
         await until(lambda: member.server.state.hub.watcher_total == 2)
         (stream,) = member.server.state.hub.streams
-        connection = stream.sink._call.conn
-        connection.closed = True  # its calls have not been canceled yet
+        stream.sink._call.conn.closed = True  # its calls have not been canceled yet
         await client.call(UNLOCK, key=held.key)
         await client.call(LOCK, name=b"job", timeout=20)
-        connection.closed = False
         await leaving.close()
         await asyncio.gather(waiting, return_exceptions=True)

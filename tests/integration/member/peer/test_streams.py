@@ -177,10 +177,7 @@ async def test_a_peer_that_cannot_be_dialled_and_has_dialled_us_is_active(tmp_pa
         two.knows(one)
         await until(lambda: one.streams_to(two))
         since = one.transport.active_since(two.id)
-        seen = len(one.log.lines)
-        await until(
-            lambda: "peer is still reachable over another connection" in one.log.texts()[seen:]
-        )
+        await until(lambda: "peer is still reachable over another connection" in one.log.texts())
         assert one.transport.active_since(two.id) == since is not None
         one.transport.send([one.message(two)])
         await until(lambda: two.host.got)

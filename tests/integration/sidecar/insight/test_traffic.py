@@ -115,8 +115,7 @@ async def test_who_begins_to_send_is_seen_at_once(tmp_path: Path) -> None:
         for _ in range(2):  # to look changes nothing
             [load] = (await ask(client, method="Range")).prefixes
             assert (load.prefix, load.calls) == (b"/app/leader", 15)
-        await pass_time(member, 3)
-        await end(member)
+        await pass_time(member, 3)  # this ends the interval
         [load] = (await ask(client, method="Range")).prefixes
         assert round(load.calls * 5) == 30
 

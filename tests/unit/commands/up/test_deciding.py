@@ -101,7 +101,8 @@ def test_a_token_says_what_was_put_in() -> None:
 
 
 def test_a_token_that_was_changed() -> None:
-    text = str(new_token("10.0.0.1:2379", HASH, "password"))
+    # Not a random one, because the checksum has one byte, and misses 1 in 256 changes.
+    text = str(new_token("10.0.0.1:2379", HASH, "")._replace(id=bytes(12), secret=bytes(16)))
     for wrong in (text[:-4], text[:-1], f"{text}AAAA", text.replace("10.0", "10.9")):
         with pytest.raises(Trouble, match="is damaged"):
             parse_token(wrong)
