@@ -12,6 +12,7 @@ import signal
 import sys
 from collections import deque
 from collections.abc import Generator
+from importlib import import_module
 from pathlib import Path
 from typing import Final
 
@@ -155,4 +156,5 @@ def _logs_since(folder: Path, started: float) -> list[Path]:
 os.environ.setdefault("KVORUM_PLAIN", "1")
 pytest.register_assert_rewrite("tests.harness.doc_examples")
 if portable.PORTABLE:
+    import_module("kvorum.testing.plugin")  # its fixtures start servers, so they must see Linux
     portable.hide()
