@@ -56,6 +56,8 @@ _OPTIONAL: Final = {"msgspec", "opentelemetry"}
 _SERVER: Final = ("kvorum.commands", "kvorum.embed", "kvorum.member", "kvorum.sidecar")
 _TICK: Final = 1 / 64
 """The resolution of the monotonic clock on Windows before Python 3.13, in seconds."""
+CLOCK_ERROR: Final = _TICK if PORTABLE else 0.0
+"""How many seconds early a timeout of the client may end."""
 
 
 def posix_only(what: str) -> pytest.MarkDecorator:

@@ -15,6 +15,7 @@ import pytest
 from kvorum import Busy, Client, Key, Lost, Put, Refused
 from tests.harness.binaries import Binaries
 from tests.harness.member import Member
+from tests.harness.portable import CLOCK_ERROR
 from tests.harness.wait import wait_for
 
 
@@ -29,7 +30,7 @@ def test_one_holds_a_lock_at_a_time(db: Client) -> None:
         with pytest.raises(TimeoutError), db.lock("nightly", timeout=0.2):
             pass
         # If a call is still running, the server ends it, by a clock that counts milliseconds.
-        assert time.monotonic() - started >= 0.2 - 0.002
+        assert time.monotonic() - started >= 0.2 - 0.002 - CLOCK_ERROR
         assert db.commit(Put("last", "done"), when=lock)
     assert not lock.held
     assert db.get("running") is None
