@@ -41,6 +41,7 @@ class SimCall:
     principal = ANONYMOUS
     token = None
     timeout = None
+    cost = 0
 
     def __init__(self, client: ClientCall, process: Process, method: Method) -> None:
         self.process = process

@@ -52,12 +52,18 @@ class LargeDeletes:
         if keys < MIN_KEYS:
             propose()
             return
-        if self._queue and not self._queue[-1][0].done:
+        if self._others_wait() or (self._queue and not self._queue[0][0].done):
             call.charge(cost)  # so that one connection cannot fill the queue
         if not self._queue:
             self._loop.call_soon(self._step)
         latest = self._loop.time() + min(MAX_DELAY, (call.timeout or inf) / 2)
         self._queue.append((call, self._run((key, end), keys, latest, propose)))
+
+    def _others_wait(self) -> bool:
+        """Whether a call that was not canceled waits behind the current one."""
+        while len(self._queue) > 1 and self._queue[-1][0].done:
+            self._queue.pop()
+        return len(self._queue) > 1
 
     def _largest_delete(self, steps: Steps) -> tuple[int, bytes, bytes]:
         """Return the number of keys and the range, if the write were applied now."""
@@ -81,7 +87,7 @@ class LargeDeletes:
         if keys >= PACED_KEYS:
             # If nobody has written meanwhile, a delay is unlikely to help anybody.
             while self._store.rev != revision and now() < min(latest, self._next_due):
-                if len(self._queue) > 1:
+                if self._others_wait():
                     break  # the connections of the others are not being read
                 yield POLL_SECONDS
             yield from self._read_keys()
@@ -98,11 +104,12 @@ class LargeDeletes:
 
     def _step(self) -> None:
         call, steps = self._queue[0]
+        is_running = not call.done or call.cost > 0  # see `Call.pin`
         try:
             # After the proposer, the store is closed, too.
             if self._proposer.closed is not None:
                 fail(call, self._proposer.closed)
-            elif not call.done and (delay := next(steps, None)) is not None:
+            elif is_running and (delay := next(steps, None)) is not None:
                 self._loop.call_later(delay, self._step)
                 return
         except EtcdError as error:
