@@ -23,6 +23,7 @@ from tests.harness.rpc import (
     Client,
     Reply,
 )
+from tests.interop.differential import watches
 from tests.interop.differential.generator import Generator
 from tests.interop.differential.runner import Mismatch, Runner
 from tests.interop.differential.steps import Step
@@ -232,7 +233,7 @@ def cancel_the_watch(response: Any) -> list[Any]:
 def test_a_false_watch_is_found(
     spare: Callable[..., Runner], spoil: Callable[[Any], list[Any]], monkeypatch: Any
 ) -> None:
-    monkeypatch.setattr("differential.watches.WAIT_SECONDS", 1.5)  # a lost event is waited for
+    monkeypatch.setattr(watches, "WAIT_SECONDS", 1.5)  # a lost event is waited for
     monkeypatch.setattr("differential.runner.CHECKPOINT_CHUNKS", 2)  # watches are compared there
     fault = EventFault(spoil)
     runner = spare(fault.install)
