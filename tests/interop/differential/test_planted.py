@@ -234,7 +234,8 @@ def test_a_false_watch_is_found(
     spare: Callable[..., Runner], spoil: Callable[[Any], list[Any]], monkeypatch: Any
 ) -> None:
     monkeypatch.setattr(watches, "WAIT_SECONDS", 1.5)  # a lost event is waited for
-    monkeypatch.setattr("differential.runner.CHECKPOINT_CHUNKS", 2)  # watches are compared there
+    # Watches are compared at checkpoints.
+    monkeypatch.setattr("tests.interop.differential.runner.CHECKPOINT_CHUNKS", 2)
     fault = EventFault(spoil)
     runner = spare(fault.install)
     try:
