@@ -2,7 +2,7 @@
 
 This directory needs only pytest and an installed Kvorum, so it also runs on a real Mac:
 
-    python -m pytest --noconftest tests/e2e/macos
+    python -m pytest --noconftest -o addopts= tests/e2e/macos
 """
 
 from __future__ import annotations
