@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from itertools import islice
 from os import fsencode
 from typing import Any, Final, NamedTuple
 
@@ -34,7 +33,8 @@ from kvorum.member.server.tasks import Work
 from kvorum.member.server.users import passwords
 from kvorum.proxy import namespace
 from kvorum.proxy.cache import Cache
-from kvorum.proxy.messages import FEW_PARTS, MAX_REQUEST_PARTS, Rewriter, parts
+from kvorum.proxy.lanes import Lanes
+from kvorum.proxy.messages import MAX_REQUEST_PARTS, Rewriter, parts
 from kvorum.proxy.resolver import Resolver
 from kvorum.proxy.responses import ResponseMemory
 from kvorum.proxy.shared_calls import SharedCalls
@@ -53,8 +53,6 @@ MAX_HASHING: Final = 8
 queue there would make all clients wait for one."""
 EXTRA_COPIES: Final = 2
 """Unlike in a member, a request is also in memory with its prefix, and in the upstream's frames."""
-RANGE_LANES: Final = 7
-"""How many connections carry the writes that `_writes_ranges` selects."""
 
 _WITH_KEYS: Final = (".KV", ".Lease", ".Lock", ".Election")
 _SERVICES: Final = (*_WITH_KEYS, ".Watch", ".Cluster", ".Maintenance", ".Auth")
@@ -100,6 +98,7 @@ class Proxy:
         self._options = options
         self._prefix = fsencode(options.namespace)
         self._rewriter = Rewriter()
+        self._lanes = Lanes()
         self.watches = Watches(upstream, self._prefix, self._rewriter)
         self._renewals = SharedCalls(RENEWAL_PAUSE)
         self._hashing = Places(MAX_HASHING, passwords.MAX_WAITING)
@@ -194,11 +193,14 @@ class Proxy:
         if in_order and path == TXN.path:
             await self._rewriter.rewrite(parts(request, MAX_REQUEST_PARTS), _linearize, client)
         message = request.SerializeToString()
-        lane = hash(client) % RANGE_LANES if _writes_ranges(path, request) else None
-        ask = partial(self.upstream.ask, path, message, metadata, lane=lane, on_data=on_data)
+        ask = partial(self.upstream.ask, path, message, metadata, on_data=on_data)
         is_cached = path == RANGE.path and request.serializable
         try:
-            raw = await (self.cache.read((message, metadata), request, ask) if is_cached else ask())
+            if is_cached:
+                raw = await self.cache.read((message, metadata), request, ask)
+            else:
+                with self._lanes.choose(request, client) as lane:
+                    raw = await ask(lane=lane)
         finally:  # a write that fails may still have taken effect
             if path in (PUT.path, DELETE.path, TXN.path):
                 self.cache.invalidate(request)
@@ -244,16 +246,6 @@ def _parse(rpc: Rpc, message: bytes) -> Message:
         return rpc.request.FromString(message)
     except DecodeError as error:
         raise RpcError(Code.INTERNAL, f"grpc: error unmarshalling request: {error}") from None
-
-
-def _writes_ranges(path: str, request: Any) -> bool:
-    """Whether a request may delete or compare many keys, which a member counts as expensive."""
-    if path not in (DELETE.path, TXN.path):
-        return False
-    found = list(islice(parts(request), FEW_PARTS))
-    return len(found) == FEW_PARTS or any(
-        getattr(part, "range_end", b"") and not isinstance(part, pb.RangeRequest) for part in found
-    )
 
 
 def _linearize(part: Any) -> None:

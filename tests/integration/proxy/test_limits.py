@@ -11,6 +11,7 @@ from kvorum.common import errors
 from kvorum.common.h2.core import RpcError
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.proxy import cache
+from kvorum.proxy.lanes import Lanes
 from kvorum.proxy.messages import MAX_REQUEST_PARTS, Rewriter, parts
 from tests.harness.loops import story
 from tests.harness.member import Member, MemberFactory
@@ -91,6 +92,42 @@ async def test_expensive_writes_do_not_delay_other_calls(members: MemberFactory)
         await other("Range", key=b"k0")
         assert sum(txn.done() for txn in txns) < 800
         await asyncio.gather(*txns)
+
+
+@story
+async def test_writes_that_read_large_values_do_not_delay_other_calls(
+    members: MemberFactory,
+) -> None:
+    proxy = proxy_for(members, [single(members)])
+    put, read = {"request_put": {"key": b"a"}}, {"request_range": {"key": b"l"}}
+    async with Caller(proxy) as stranger, Caller(proxy) as other:
+        await other("Put", key=b"l", value=bytes(1_400_000))
+        txns = [
+            asyncio.ensure_future(stranger("Txn", success=[put], failure=[read]))
+            for _ in range(900)
+        ]
+        await txns[200]
+        await other("Txn", success=[put], failure=[read])
+        assert sum(txn.done() for txn in txns) < 800
+        await asyncio.gather(*txns)
+
+
+def test_a_range_inside_a_write_has_other_lanes_than_a_single_key() -> None:
+    lanes, request = Lanes(), pb.TxnRequest()
+    request.success.add().request_put.key = b"a"
+    with lanes.choose(request, "client") as of_key:
+        request.success.add().request_range.range_end = b"b"
+        with lanes.choose(request, "client") as of_range:
+            assert of_range not in (None, of_key)
+
+
+def test_a_client_keeps_its_lane_and_others_avoid_it() -> None:
+    lanes, request = Lanes(), pb.PutRequest(prev_kv=True)
+    with lanes.choose(request, "stranger") as taken:
+        for client in (*range(100), "stranger"):
+            with lanes.choose(request, client) as lane:
+                assert lane is not None
+                assert (lane == taken) == (client == "stranger")
 
 
 @story

@@ -1,0 +1,68 @@
+"""Keeps requests that may be expensive off the connections that other clients' calls use.
+
+A member stops reading a connection while it has expensive requests in progress. The cost depends on
+the stored data, so the proxy can only tell from a request's shape that it may be high.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from enum import Enum
+from itertools import islice
+from typing import Any, Final
+
+from kvorum.common.pb import etcdserverpb as pb
+from kvorum.proxy.messages import FEW_PARTS, parts
+
+LANES: Final = 7
+"""The number of lanes for each `Cost`."""
+
+
+class Cost(Enum):
+    """What a put, delete or transaction may have to read."""
+
+    VALUES = "the values of a few keys"
+    RANGES = "many keys"
+
+
+class Lanes:
+    """A lane is a group of calls that share connections; see `Pool.start`."""
+
+    def __init__(self) -> None:
+        self._open_calls = {cost: [Counter[object]() for _ in range(LANES)] for cost in Cost}
+
+    @contextmanager
+    def choose(self, request: Any, client: object) -> Iterator[object]:
+        """Return the lane for a request while it is in progress; None is that of all cheap ones.
+
+        A client with open calls stays in their lane, so that it cannot fill all of them. Any other
+        client gets the lane with the fewest clients.
+        """
+        cost = _cost_of(request)
+        if cost is None:
+            yield None
+            return
+        lanes = self._open_calls[cost]
+        # Starting at a place of its own keeps a client that cancels its calls in one lane, too.
+        numbers = ((hash(client) + offset) % LANES for offset in range(LANES))
+        number = min(numbers, key=lambda n: -1 if client in lanes[n] else len(lanes[n]))
+        calls = lanes[number]
+        calls[client] += 1
+        try:
+            yield cost, number
+        finally:
+            calls[client] -= 1
+            if not calls[client]:
+                del calls[client]
+
+
+def _cost_of(request: Any) -> Cost | None:
+    if isinstance(request, pb.PutRequest):
+        return Cost.VALUES if request.prev_kv or request.ignore_value else None
+    if not isinstance(request, pb.DeleteRangeRequest | pb.TxnRequest):
+        return None
+    found = list(islice(parts(request), FEW_PARTS))
+    has_ranges = len(found) == FEW_PARTS or any(getattr(part, "range_end", b"") for part in found)
+    return Cost.RANGES if has_ranges else Cost.VALUES
