@@ -192,7 +192,7 @@ def _append_answered_early(p: Patches) -> None:
     _early(p, MsgType.APP_RESP)
 
 
-@bug("vote-answered-early", within=50)
+@bug("vote-answered-early", within=50, fault="ambush")
 def _vote_answered_early(p: Patches) -> None:
     """A vote is given before it is on disk."""
     _early(p, MsgType.VOTE_RESP)

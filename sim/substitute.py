@@ -83,7 +83,7 @@ def simulated(world: World, *, checks_index: bool = False) -> Iterator[System]:
             (reactions, "MAX_UNCOMMITTED", MAX_UNCOMMITTED),
             (raftnode, "MAX_UNAPPLIED", MAX_UNCOMMITTED),
             (ranges, "MANY", MANY),
-            (txn, "MANY", MANY),
+            (txn, "LARGE", (txn.RANGE_KEYS + MANY) * txn.KEY_COST),
             (index, "PAGE", MANY),
             (kv, "MIN_KEYS", MANY),
             (large_deletes, "MIN_KEYS", MANY),
