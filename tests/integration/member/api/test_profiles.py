@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import gzip
 import threading
 from collections.abc import Iterator
@@ -66,16 +67,18 @@ def test_a_profile_ends_when_nobody_wants_it() -> None:
     assert watch(300.0, stop).seconds < 100
 
 
-def test_memory_by_type() -> None:
+def test_memory_by_type(monkeypatch: pytest.MonkeyPatch) -> None:
     class Marker:
         def __init__(self, content: bytes) -> None:
             self.content = content
 
     shared = bytes(1_000_000)
     kept = [Marker(shared) for _ in range(500)]
+    # Earlier tests may have left so many objects that only a sample would be counted.
+    monkeypatch.setattr(gc, "get_objects", lambda generation: [] if generation else kept)
     found = {stack[-1].name.rpartition(".")[2]: v for stack, v in count_objects().stacks.items()}
     assert found["Marker"][0] == len(kept)
-    assert 1_000_000 <= found["bytes"][1] < 100_000_000, "what is shared counts once"
+    assert 990_000 <= found["bytes"][1] < 1_010_000, "what is shared counts once"
 
 
 def test_stacks_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
