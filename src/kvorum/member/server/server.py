@@ -34,7 +34,7 @@ from kvorum.member.server.parts import ServerParts
 from kvorum.member.server.reactions import Reactions
 from kvorum.member.server.sidecar.process import INTERVAL as SIDECAR_INTERVAL
 from kvorum.member.server.sidecar.requests import SidecarRequests
-from kvorum.member.server.snapshots.snapshotter import PURGE_INTERVAL
+from kvorum.member.server.snapshots.snapshotter import PURGE_INTERVAL, PURGE_PAUSE_SECONDS
 from kvorum.member.server.tasks import Tasks
 from kvorum.member.server.upkeep.expiry import INTERVAL as EXPIRY_INTERVAL
 from kvorum.member.server.upkeep.metrics import follow_budget
@@ -319,7 +319,11 @@ class Server:
         ``--max-wals`` allow."""
         if self.repair.manifest.facts.is_rebuilding:
             return  # after an interruption, the whole log is needed again
-        self.upkeep.snapshots.purge(self.config.max_snapshots, self.config.max_wals)
+        self.upkeep.snapshots.purge(
+            self.config.max_snapshots,
+            self.config.max_wals,
+            lambda: self.tasks.later(PURGE_PAUSE_SECONDS, self._purge),
+        )
 
     # Watches
 

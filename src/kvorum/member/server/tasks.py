@@ -25,6 +25,7 @@ class Tasks:
         self._timers: dict[Callable[[], None], asyncio.TimerHandle] = {}
         """The pending timers, by the function that each of them calls."""
         self._running: set[asyncio.Task[None]] = set()
+        self._timers_canceled = False
         self._stopped = False
 
     def every(self, seconds: float, work: Callable[[], None]) -> None:
@@ -45,7 +46,9 @@ class Tasks:
         self._timers[call] = self._loop.call_at(due, call)
 
     def later(self, seconds: float, work: Callable[[], None]) -> None:
-        """Call ``work`` once, after ``seconds``."""
+        """Call ``work`` once, after ``seconds``, unless the timers have been canceled."""
+        if self._timers_canceled:
+            return
 
         def call() -> None:
             del self._timers[call]
@@ -90,6 +93,7 @@ class Tasks:
     def cancel_timers(self) -> None:
         """Cancel all timers. A callback that is already running in this turn of the loop still
         finishes."""
+        self._timers_canceled = True
         for timer in self._timers.values():
             timer.cancel()
 

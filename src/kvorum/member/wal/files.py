@@ -130,8 +130,9 @@ def make_private_directory(path: Path) -> None:
     path.mkdir(mode=PRIVATE_DIRECTORY, parents=True, exist_ok=True)
 
 
-def purge(directory: Path, suffix: str, keep: int) -> list[Path]:
-    """Delete the oldest files whose names end in ``suffix``, until ``keep`` are left.
+def purge(directory: Path, suffix: str, keep: int, limit: int | None = None) -> list[Path]:
+    """Delete the oldest files whose names end in ``suffix``, until ``keep`` are left or
+    ``limit`` are deleted.
 
     Like etcd, this stops at the first locked file and keeps everything newer. Returns the deleted
     files.
@@ -141,7 +142,7 @@ def purge(directory: Path, suffix: str, keep: int) -> list[Path]:
     # first.
     names = sorted(entry for entry in os.listdir(directory) if entry.endswith(suffix))
     removed = []
-    for name in names[: max(0, len(names) - keep)]:
+    for name in names[: max(0, len(names) - keep)][:limit]:
         path = directory / name
         try:
             # The log keeps the segments locked that it would read after a restart.

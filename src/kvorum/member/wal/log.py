@@ -322,12 +322,12 @@ class WAL:
             del held[: max(0, first_kept)]
             assert held, "the tail is never released"
 
-    def purge(self, max_wals: int) -> list[Path]:
-        """Delete the oldest unlocked segments until ``max_wals`` are left.
+    def purge(self, max_wals: int, limit: int | None = None) -> list[Path]:
+        """Delete the oldest unlocked segments until ``max_wals`` are left or ``limit`` are deleted.
 
         Returns the deleted files. This call blocks.
         """
-        return purge(self.directory, ".wal", max_wals)
+        return purge(self.directory, ".wal", max_wals, limit)
 
     def close(self) -> None:
         """Write and sync everything that waits in memory, unless the log has failed, and close the

@@ -253,7 +253,7 @@ def test_a_purge_keeps_the_databases_that_wait_for_their_installation(tmp_path: 
         bench.committed(5)
         for index in (3, 79, 100, 126):
             bench.files.db_path(index).touch()
-        bench.taker.purge(1, 0)
+        bench.taker.purge(1, 0, lambda: None)
         await bench.idle()
         assert bench.names() == [bench.files.db_path(index).name for index in (79, 100, 126)]
 
@@ -268,7 +268,7 @@ def test_purges_do_not_pile_up_on_a_slow_disk(
         monkeypatch.setattr(bench.files, "release_dbs", purges.append)
         for expected in (1, 2):
             for _ in range(10):
-                bench.taker.purge(1, 1)
+                bench.taker.purge(1, 1, lambda: None)
             await bench.idle()
             assert len(purges) == expected
 
@@ -288,7 +288,7 @@ def test_the_log_is_purged_although_a_snapshot_cannot_be_deleted(
             await bench.idle()
         oldest = min((tmp_path / "wal").glob("*.wal"))
         monkeypatch.setattr(bench.files, "purge", deny)
-        bench.taker.purge(2, 2)
+        bench.taker.purge(2, 2, lambda: None)
         await bench.idle()
         assert not oldest.exists()
         assert not bench.failures
@@ -304,15 +304,18 @@ def test_old_files_are_purged_and_needed_ones_are_not(tmp_path: Path) -> None:
             await bench.idle()
         segments = sorted(path.name for path in (tmp_path / "wal").glob("*.wal"))
         assert len(segments) > 5
-        bench.taker.purge(0, 0)
+        bench.taker.purge(0, 0, lambda: None)
         await bench.idle()
         assert len(bench.names()) == 5
-        bench.taker.purge(2, 2)
-        await bench.idle()
+        remaining: list[int] = []
+        for _ in segments:
+            bench.taker.purge(2, 2, lambda: remaining.append(len(list(tmp_path.glob("wal/*.wal")))))
+            await bench.idle()
+        assert remaining[:2] == [len(segments) - 1, len(segments) - 2], "writes run in between"
         assert [name[-7:-5] for name in bench.names()] == ["28", "32"]
         left = sorted(path.name for path in (tmp_path / "wal").glob("*.wal"))
         assert left == segments[-len(left) :]
-        assert len(left) < len(segments)
+        assert len(left) == len(segments) - len(remaining)
 
     run(tmp_path, story, count=9)
     record = latest_snapshot(tmp_path / "wal")

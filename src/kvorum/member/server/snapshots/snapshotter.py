@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from kvorum.common import failpoint
@@ -33,6 +34,8 @@ from kvorum.member.wal.snapshot import SnapshotRecord
 
 PURGE_INTERVAL: Final = 30.0
 """Seconds between two searches for files that are no longer needed, as in etcd."""
+PURGE_PAUSE_SECONDS: Final = 0.1
+"""The time between two deletions of segments. Writes wait for each one, about 20 ms on ext4."""
 MEMORY_COUNT: Final = 100
 """The log in memory is truncated after this many entries, as in etcd since 3.6. If snapshots are
 more frequent, it is truncated with each of them."""
@@ -227,23 +230,29 @@ class SnapshotTaker:
             size -= dropped
         return surplus
 
-    def purge(self, max_snapshots: int, max_wals: int) -> None:
+    def purge(self, max_snapshots: int, max_wals: int, on_more: Callable[[], None]) -> None:
         """Delete the oldest ``.snap`` and ``.wal`` files in the log's thread, until at most these
         numbers are left. 0 means no limit. Also delete the received databases that are older than
         this member's own. Does nothing while the previous purge is waiting for the disk, because
-        purges would otherwise pile up before the log's writes on a slow disk."""
+        purges would otherwise pile up before the log's writes on a slow disk.
+
+        Each call deletes only one ``.wal`` file, and then calls ``on_more`` to schedule the next.
+        """
         if self._purging:
             return
         self._purging = True
         steps: list[Callable[[], object]] = [partial(self.files.release_dbs, self._committed)]
         if max_snapshots:
             steps.append(partial(self.files.purge, max_snapshots))
+        segments: list[Path] = []
         if max_wals:
-            steps.append(partial(self.wal.purge, max_wals))
+            steps.append(lambda: segments.extend(self.wal.purge(max_wals, limit=1)))
 
         def done(result: object) -> None:
             self._purging = False
             self._purged(result)
+            if segments:
+                on_more()
 
         self.disk.submit(partial(_run_purge_steps, steps), done)
 
