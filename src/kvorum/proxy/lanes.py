@@ -13,6 +13,7 @@ from enum import Enum
 from itertools import islice
 from typing import Any, Final
 
+from kvorum.common.h2.server.budget import SMALL
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.proxy.messages import FEW_PARTS, parts
 
@@ -21,7 +22,7 @@ LANES: Final = 7
 
 
 class Cost(Enum):
-    """What a put, delete or transaction may have to read."""
+    """What a request may have to read or write."""
 
     VALUES = "the values of a few keys"
     RANGES = "many keys"
@@ -34,13 +35,13 @@ class Lanes:
         self._open_calls = {cost: [Counter[object]() for _ in range(LANES)] for cost in Cost}
 
     @contextmanager
-    def choose(self, request: Any, client: object) -> Iterator[object]:
-        """Return the lane for a request while it is in progress; None is that of all cheap ones.
+    def choose(self, request: Any, size: int, client: object) -> Iterator[object]:
+        """Hold a lane for a request of ``size`` bytes. None is the lane of all cheap requests.
 
         A client with open calls stays in their lane, so that it cannot fill all of them. Any other
         client gets the lane with the fewest clients.
         """
-        cost = _cost_of(request)
+        cost = _cost_of(request) or (Cost.VALUES if size > SMALL else None)
         if cost is None:
             yield None
             return

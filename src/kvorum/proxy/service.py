@@ -199,7 +199,7 @@ class Proxy:
             if is_cached:
                 raw = await self.cache.read((message, metadata), request, ask)
             else:
-                with self._lanes.choose(request, client) as lane:
+                with self._lanes.choose(request, len(message), client) as lane:
                     raw = await ask(lane=lane)
         finally:  # a write that fails may still have taken effect
             if path in (PUT.path, DELETE.path, TXN.path):

@@ -115,17 +115,23 @@ async def test_writes_that_read_large_values_do_not_delay_other_calls(
 def test_a_range_inside_a_write_has_other_lanes_than_a_single_key() -> None:
     lanes, request = Lanes(), pb.TxnRequest()
     request.success.add().request_put.key = b"a"
-    with lanes.choose(request, "client") as of_key:
+    with lanes.choose(request, 10, "client") as of_key:
         request.success.add().request_range.range_end = b"b"
-        with lanes.choose(request, "client") as of_range:
+        with lanes.choose(request, 10, "client") as of_range:
             assert of_range not in (None, of_key)
+
+
+@pytest.mark.parametrize(("size", "is_cheap"), [(100, True), (500_000, False)])
+def test_only_small_puts_use_the_shared_lane(size: int, is_cheap: bool) -> None:
+    with Lanes().choose(pb.PutRequest(), size, "client") as lane:
+        assert (lane is None) == is_cheap
 
 
 def test_a_client_keeps_its_lane_and_others_avoid_it() -> None:
     lanes, request = Lanes(), pb.PutRequest(prev_kv=True)
-    with lanes.choose(request, "stranger") as taken:
+    with lanes.choose(request, 10, "stranger") as taken:
         for client in (*range(100), "stranger"):
-            with lanes.choose(request, client) as lane:
+            with lanes.choose(request, 10, client) as lane:
                 assert lane is not None
                 assert (lane == taken) == (client == "stranger")
 
