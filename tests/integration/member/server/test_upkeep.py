@@ -27,6 +27,7 @@ from kvorum.member.server.disk.kernelsync import KernelSync
 from kvorum.member.server.upkeep import indexing
 from kvorum.member.wal.errors import WriteFailed
 from tests.harness.embedded import config_of, ending, member_on, serving, status, story
+from tests.harness.loops import until
 from tests.harness.rpc import COMPACT, DEFRAGMENT, DELETE_RANGE, LEASE_GRANT, LEASE_TTL, PUT, RANGE
 from tests.harness.streams import server_stream
 
@@ -86,7 +87,21 @@ async def test_snapshots_and_logs_are_purged(
         async with asyncio.timeout(10):
             while not purged.is_set():
                 await client.put(b"k")
-        assert len(files.files()) <= 4
+        await until(lambda: len(files.files()) == 2)
+
+
+@story
+async def test_a_purge_continues_until_all_old_segments_are_gone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server_module, "PURGE_INTERVAL", 3600.0)
+    async with serving(tmp_path, max_wals=1) as (member, _):
+        directory = member.server.upkeep.snapshots.wal.directory
+        needed = set(directory.glob("*.wal"))
+        for name in "abc":
+            (directory / f"0-{name}.wal").touch()  # sorted before the first real segment
+        member.server._purge()
+        await until(lambda: set(directory.glob("*.wal")) == needed)
 
 
 @story

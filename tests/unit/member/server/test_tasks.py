@@ -20,11 +20,13 @@ async def test_all_timers_of_one_function_are_cancelled() -> None:
     tasks.later(0, work)
     tasks.later(0, work)
     tasks.cancel_timers()
+    tasks.later(0, work)  # as by a disk operation that ends while the server stops
     after = loop.create_future()
     loop.call_later(0, after.set_result, None)
     await after
     assert called == []
 
+    tasks = Tasks(loop)
     tasks.later(0, work)
     tasks.later(0, work)
     after = loop.create_future()
