@@ -58,7 +58,8 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     if is_one_file or config.getoption("capture") == "no":
         return 0
     per_core = 3 if config.option.file_or_dir and not config.option.markexpr else 2
-    return min(MAX_WORKERS, per_core * len(os.sched_getaffinity(0)))
+    cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+    return min(MAX_WORKERS, per_core * cores)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -97,6 +98,14 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+def refreeze() -> None:
+    """End a test's own ``gc.freeze()``. Just unfreezing would include the collected tests, and each
+    full collection would then pause later tests for longer than their election timeouts."""
+    gc.unfreeze()
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -105,7 +105,7 @@ async def main(words: list[str]) -> None:
     devices = [int(word) for word in words[::2]]
     for device in devices:
         os.set_blocking(device, False)
-    switch = Switch(devices, words[1::2], random.Random())
+    switch = Switch(devices, words[1::2], random.Random(os.environ.get("KVORUM_TEST_SEED")))
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(
         lambda: asyncio.StreamReaderProtocol(reader), sys.stdin

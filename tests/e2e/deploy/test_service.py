@@ -20,7 +20,7 @@ from kvorum.commands.cli import service
 from kvorum.commands.cli import unit as unit_text
 from kvorum.commands.cli.unit import UnitSettings, unit_for
 from tests.harness.member import OURS, ended
-from tests.harness.need import allow, need
+from tests.harness.need import need
 from tests.harness.ports import free_port
 
 MOST_EXPOSED = 20
@@ -59,7 +59,7 @@ def test_systemd_takes_the_unit(unit: Path) -> None:
 
 def test_a_member_does_what_the_unit_allows(unit: Path, tmp_path: Path) -> None:
     """It says that it is ready, as Type=notify wants, and makes no system call that is refused."""
-    allow(which("strace") is not None, "strace is missing")
+    need(which("strace") is not None, "strace is missing")
     (command,) = re.findall("^ExecStart=(.*)$", unit.read_text(), re.MULTILINE)
     traced, notify = tmp_path / "calls", str(tmp_path / "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as daemon:

@@ -26,6 +26,7 @@ import pytest
 
 from kvorum import Client, embed
 from kvorum.embed import blocking, forks, member
+from tests.harness.plugin import refreeze
 from tests.harness.ports import free_port
 
 pytestmark = [
@@ -103,7 +104,7 @@ def place(tmp_path: Path) -> Iterator[Place]:
             assert time.monotonic() < deadline, f"threads and descriptors left: {left}"
             time.sleep(0.05)
     finally:
-        gc.unfreeze()
+        refreeze()
 
 
 @pytest.fixture

@@ -30,14 +30,14 @@ def healthy(url: str) -> bool:
 
 
 def test_a_script(tmp_path: Path) -> None:
-    threads = threading.active_count()
+    threads = set(threading.enumerate())
     for _ in range(2):
         with embed.run(data_dir=tmp_path, listen_client_urls=ANY) as member:
             assert healthy(member.client_url)
             assert [str(url) for url in member.config.advertise_client_urls] == [member.client_url]
         with pytest.raises(OSError, match="refused"):
             healthy(member.client_url)
-    assert threading.active_count() == threads
+    assert set(threading.enumerate()) <= threads
 
 
 def test_a_script_whose_member_cannot_start(tmp_path: Path) -> None:

@@ -24,6 +24,7 @@ from kvorum import AsyncClient, Client
 from kvorum.client.methods import LEASES
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.testing import Factory, Member
+from tests.harness.plugin import refreeze
 from tests.harness.portable import posix_only
 
 TTL: Final = 2
@@ -228,7 +229,7 @@ def frozen() -> Iterator[None]:
     try:
         yield
     finally:
-        gc.unfreeze()
+        refreeze()
 
 
 def leave(_: Client) -> None:

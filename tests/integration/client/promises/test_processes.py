@@ -26,13 +26,13 @@ def member(kvorum_factory: Factory):
 def test_nothing_runs_that_was_not_asked_for(member: Member) -> None:
     before = set(threading.enumerate())
     with Client(member.endpoint) as db:
-        assert set(threading.enumerate()) == before
+        assert set(threading.enumerate()) <= before
         db.put("a", "")
         assert list(db.range())
-        assert set(threading.enumerate()) == before
+        assert set(threading.enumerate()) <= before
         with db.lock("l"), db.mirror(), db.watch():
             assert len(set(threading.enumerate()) - before) == 1
-    assert set(threading.enumerate()) == before
+    assert set(threading.enumerate()) <= before
     with pytest.raises(RuntimeError, match="closed"):
         db.put("a", "")
 

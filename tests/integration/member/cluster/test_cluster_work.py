@@ -67,17 +67,18 @@ async def test_a_lease_outlives_its_leader_and_then_ends(tmp_path: Path) -> None
     async with cluster_of(tmp_path) as cluster:
         leader = await primary(cluster)
         rest = cluster.followers(leader)
-        await grant(rest[0], 1)
+        await grant(rest[0], 3)
         await rest[0].propose("put", pb.PutRequest(key=b"k", lease=LEASE))
+        killed = asyncio.get_running_loop().time()
         await leader.kill()
         new = await primary(cluster, *rest)
         left = new.server.state.lessor.time_to_live(LEASE, new.server.loop.time())
         assert left is not None
         held = new.server.state.lessor.get(LEASE)
         assert held is not None
-        assert held.expiry > new.server.loop.time() + 0.9
-        for _ in range(4):
-            assert await rest[0].server.cluster_work.leases.renew(LEASE) == 1
+        assert held.expiry > killed + 3
+        for _ in range(9):
+            assert await rest[0].server.cluster_work.leases.renew(LEASE) == 3
             await asyncio.sleep(0.4)
         assert all(map(has_lease, rest))
         await cluster.until("its end", lambda: not any(map(has_lease, rest)))
@@ -90,16 +91,16 @@ async def test_who_was_replaced_ends_no_leases(tmp_path: Path) -> None:
     async with cluster_of(tmp_path) as cluster:
         old = await primary(cluster)
         rest = cluster.followers(old)
-        await grant(old, 1)
+        await grant(old, 3)
         cluster.wire.isolate(old.id)
         new = await primary(cluster, *rest)
-        for _ in range(8):
-            assert await new.server.cluster_work.leases.renew(LEASE) == 1
+        for _ in range(16):
+            assert await new.server.cluster_work.leases.renew(LEASE) == 3
             await asyncio.sleep(0.25)
         cluster.wire.heal()
         await cluster.leader()
         for _ in range(4):
-            assert await old.server.cluster_work.leases.renew(LEASE) == 1
+            assert await old.server.cluster_work.leases.renew(LEASE) == 3
             await asyncio.sleep(0.25)
         assert all(map(has_lease, cluster.running))
 

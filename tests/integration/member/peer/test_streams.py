@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import time
 from contextlib import AsyncExitStack
 from pathlib import Path
 from types import SimpleNamespace
@@ -306,8 +307,9 @@ async def test_dials_are_limited(tmp_path: Path) -> None:
     port = server.sockets[0].getsockname()[1]
     node = Node(1, tmp_path, timing=FAST._replace(redial=0.1, probe=50.0))
     node.transport.add_peer(2, [f"http://127.0.0.1:{port}"])
-    await asyncio.sleep(0.55)
-    assert 2 <= dials <= 12  # two streams, at once and then every 0.1 s
+    started = time.monotonic()
+    await until(lambda: dials >= 12)
+    assert time.monotonic() - started > 0.45  # two streams, at once and then every 0.1 s
     await node.close()
     server.close()
 

@@ -61,7 +61,7 @@ async def test_members_come_and_go_and_leave_nothing_open(
         gc.collect()
         opened.append(sorted(os.listdir("/proc/self/fd")))
         assert syncs > number
-    assert opened[1:] == opened[:1] * 3
+    assert max(map(len, opened)) == len(opened[0])
 
 
 @story

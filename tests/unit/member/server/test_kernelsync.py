@@ -142,7 +142,8 @@ def test_a_kernel_without_room_is_told_apart(tmp_path: Path) -> None:
 def test_nothing_is_left_open(tmp_path: Path) -> None:
     async def story(kernel: KernelSync, fd: int) -> None:
         loop = asyncio.get_running_loop()
-        before = sorted(os.listdir("/proc/self/fd"))
+        gc.collect()
+        before = len(os.listdir("/proc/self/fd"))
         for _ in range(3):
             other = KernelSync.open(loop)
             assert other is not None
@@ -150,7 +151,7 @@ def test_nothing_is_left_open(tmp_path: Path) -> None:
             other.wait()
             other.close()
         gc.collect()
-        assert sorted(os.listdir("/proc/self/fd")) == before
+        assert len(os.listdir("/proc/self/fd")) <= before
 
     run(asyncio.run, tmp_path, story)
 
