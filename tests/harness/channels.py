@@ -1,17 +1,21 @@
-"""Connections of a test's own, and calls as the client's transport makes them."""
+"""The asyncio gRPC client of the tests. `tests.harness.rpc` has the blocking one."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from typing import Any, Self
 
+from kvorum.common.errors import Code
 from kvorum.common.h2.client import channel
 from kvorum.common.h2.client.calls import StreamCall
 from kvorum.common.h2.core import Limits, RpcError
 from kvorum.common.net.credentials import Credentials
 from kvorum.common.net.urls import URL
+from tests.harness.rpc import PUT, Rpc
 
 CLIENT_LIMITS = Limits(max_receive_message=2**31 - 1, keepalive_interval=0.0)
+CALL_SECONDS = 60.0
 _ATTEMPTS = 3
 """How often a call is sent, as long as the server has certainly not processed it."""
 
@@ -38,11 +42,31 @@ class Channel(channel.Channel):
         super().__init__(url, credentials, limits, connect_timeout=20.0)
         self._metadata = tuple(metadata)
 
-    async def __aenter__(self) -> Channel:
+    async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *exc: object) -> None:
         await self.close()
+
+    async def call(self, rpc: Rpc, /, *, timeout: float = CALL_SECONDS, **fields: Any) -> Any:  # noqa: ASYNC109
+        """Return the parsed response. Raises RpcError."""
+        message = rpc.request(**fields).SerializeToString()
+        return rpc.response.FromString(await self.unary(rpc.path, message, timeout=timeout))
+
+    async def put(self, key: bytes, value: bytes = b"", **fields: Any) -> int:
+        """Return the revision of a put."""
+        return int((await self.call(PUT, key=key, value=value, **fields)).header.revision)
+
+    async def error(self, rpc: Rpc, **fields: Any) -> tuple[Code, str]:
+        """Return the status of a call that must fail."""
+        return await self.raw_error(rpc.path, rpc.request(**fields).SerializeToString())
+
+    async def raw_error(self, path: str, message: bytes) -> tuple[Code, str]:
+        try:
+            await self.unary(path, message, timeout=CALL_SECONDS)
+        except RpcError as error:
+            return Code(error.code), error.message
+        raise AssertionError(f"{path} was not refused")
 
     async def unary(
         self,

@@ -14,13 +14,10 @@ from kvorum.common.h2.client.calls import StreamCall
 from kvorum.common.h2.core import RpcError
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.embed import Member
-from tests.harness.channels import Channel
+from tests.harness.channels import CALL_SECONDS, Channel
 from tests.harness.loops import story as story  # for those who use the rest
 from tests.harness.loops import until
 from tests.harness.ports import free_port
-from tests.harness.rpc import PUT, Rpc
-
-CALL_SECONDS = 60.0
 
 
 def config_of(folder: Path, **settings: Any) -> ServerConfig:
@@ -38,54 +35,17 @@ def config_of(folder: Path, **settings: Any) -> ServerConfig:
     return make_config(**(defaults | settings))
 
 
-class Refused(Exception):
-    """A call that the test expected to work had another end."""
-
-
-class Client:
-    """Typed calls over one connection, each with this token, if there is one."""
+class Client(Channel):
+    """A connection to the member with these settings. All calls carry ``token``, if any."""
 
     def __init__(self, config: ServerConfig, token: str | None = None) -> None:
         self._config = config
         metadata = [] if token is None else [("token", token)]
-        self.channel = Channel("127.0.0.1", config.listen_client_urls[0].port, metadata=metadata)
+        super().__init__("127.0.0.1", config.listen_client_urls[0].port, metadata=metadata)
 
     def another(self, token: str | None = None) -> Client:
         """A second connection to the same member."""
         return Client(self._config, token)
-
-    async def call(self, rpc: Rpc, *, timeout: float = CALL_SECONDS, **fields: Any) -> Any:  # noqa: ASYNC109
-        """The parsed reply."""
-        try:
-            return rpc.response.FromString(
-                await self.channel.unary(
-                    rpc.path, rpc.request(**fields).SerializeToString(), timeout=timeout
-                )
-            )
-        except RpcError as error:
-            raise Refused(f"{rpc.path}: {Code(error.code).name}: {error.message}") from error
-
-    async def error(self, rpc: Rpc, **fields: Any) -> tuple[Code, str]:
-        """The status of a call that is refused."""
-        return await self.raw_error(rpc.path, rpc.request(**fields).SerializeToString())
-
-    async def raw_error(self, path: str, message: bytes) -> tuple[Code, str]:
-        try:
-            await self.channel.unary(path, message, timeout=CALL_SECONDS)
-        except RpcError as error:
-            return Code(error.code), error.message
-        raise AssertionError(f"{path} was not refused")
-
-    async def put(self, key: bytes, value: bytes = b"", **fields: Any) -> int:
-        """The revision of a put."""
-        response = await self.call(PUT, key=key, value=value, **fields)
-        return int(response.header.revision)
-
-    async def stream(self, path: str) -> StreamCall:
-        return await self.channel.stream(path)
-
-    async def close(self) -> None:
-        await self.channel.close()
 
 
 def status(error: type[EtcdError]) -> tuple[Code, str]:

@@ -8,13 +8,14 @@ from pathlib import Path
 import pytest
 
 from kvorum.common import errors
+from kvorum.common.h2.core import RpcError
 from kvorum.common.types import Principal
 from kvorum.member.auth.tokens import Tokens
 from kvorum.member.server import server as module
 from kvorum.member.server.errors import StartError
 from kvorum.member.server.users.tokenkinds import TokenKind
 from tests.harness.certificates import put
-from tests.harness.embedded import Client, Refused, config_of, status, story
+from tests.harness.embedded import Client, config_of, status, story
 from tests.harness.rpc import PUT, RANGE
 from tests.harness.users import checking_users
 
@@ -92,6 +93,6 @@ async def test_a_member_takes_other_keys_up(
 async def is_served(client: Client) -> bool:
     try:
         await client.call(RANGE, key=b"k")
-    except Refused:
+    except RpcError:
         return False
     return True

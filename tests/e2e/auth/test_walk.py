@@ -141,7 +141,7 @@ async def ask(client: Client, path: str, request: Any) -> Any:
     rpc = METHODS[path]
     message = request.SerializeToString()
     if rpc.kind is MethodKind.UNARY:
-        return rpc.response.FromString(await client.channel.unary(path, message, timeout=20))
+        return rpc.response.FromString(await client.unary(path, message, timeout=20))
     stream = await client.stream(path)
     await stream.send(message)
     answer = await read(stream, rpc.response)

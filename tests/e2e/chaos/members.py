@@ -143,13 +143,11 @@ class ChaosMember(Member):
         if self._channel is None:
             self._channel = self.channel()
         try:
-            message = rpc.request(**fields).SerializeToString()
-            reply = await self._channel.unary(rpc.path, message, timeout=timeout)
+            return await self._channel.call(rpc, timeout=timeout, **fields)
         except RpcError as error:
             if error.code == Code.UNIMPLEMENTED:
                 raise
             return None
-        return rpc.response.FromString(reply)
 
     async def close(self) -> None:
         if self._channel is not None:

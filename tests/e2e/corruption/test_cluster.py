@@ -12,11 +12,12 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.config.gates import parse_gates
+from kvorum.common.h2.core import RpcError
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import mvccpb
 from kvorum.member.backend import FILE_NAME, Backend
 from kvorum.member.server.errors import CorruptMember
-from tests.harness.embedded import Client, Refused, story
+from tests.harness.embedded import Client, story
 from tests.harness.loops import until
 from tests.harness.rpc import ALARM, COMPACT, PUT, RANGE
 from tests.harness.trio import Trio, trio
@@ -58,7 +59,7 @@ async def accused(client: Client) -> set[int]:
 
 
 async def refuses(call: Awaitable[Any]) -> None:
-    with pytest.raises(Refused, match=CORRUPT_TEXT):
+    with pytest.raises(RpcError, match=CORRUPT_TEXT):
         await call
 
 

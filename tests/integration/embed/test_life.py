@@ -13,6 +13,7 @@ import pytest
 from kvorum.common import errors, failpoint
 from kvorum.common.config import ServerConfig, parse_urls
 from kvorum.common.errors import Code
+from kvorum.common.h2.core import RpcError
 from kvorum.common.h2.server import HttpResponse
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import Index
@@ -27,7 +28,6 @@ from kvorum.member.wal.errors import WriteFailed
 from tests.harness.channels import Channel
 from tests.harness.embedded import (
     Client,
-    Refused,
     config_of,
     ending,
     member_on,
@@ -393,7 +393,7 @@ async def test_a_disk_that_fails_under_the_database(
 
     assert await client.put(b"k") == 2
     monkeypatch.setattr(member.server.state.backend.database, "write", broken)
-    with suppress(Refused):  # its answer may come just before the end
+    with suppress(RpcError):  # its answer may come just before the end
         await client.put(b"l")
     async with asyncio.timeout(10):
         why = await member.wait_fatal()

@@ -102,12 +102,7 @@ class Caller(Channel):
         super().__init__("127.0.0.1", server.client_port, **options)
 
     async def __call__(self, method: str, /, **fields: Any) -> Any:
-        rpc = RPCS[method]
-        raw = await self.unary(rpc.path, rpc.request(**fields).SerializeToString(), timeout=SECONDS)
-        return rpc.response.FromString(raw)
-
-    async def put(self, key: bytes, value: bytes = b"", **fields: Any) -> int:
-        return int((await self("Put", key=key, value=value, **fields)).header.revision)
+        return await self.call(RPCS[method], **fields)
 
     async def read(self, key: bytes, end: bytes = b"") -> dict[bytes, bytes]:
         """Make a serializable read, which the proxy caches."""

@@ -12,7 +12,7 @@ from time import monotonic
 import pytest
 
 from kvorum.common.h2.core import Limits, RpcError
-from tests.harness.cluster import start_all
+from tests.harness.cluster import move_leader, start_all
 from tests.harness.loops import story, until
 from tests.harness.member import Member, MemberFactory
 from tests.integration.proxy.proxy_kit import (
@@ -34,16 +34,8 @@ DEFAULT = {("grpc-proxy", "leader", "SIGKILL"), ("gateway", "follower", "SIGKILL
 
 async def arrange(cluster: list[Member], used: Member, role: str) -> None:
     """Make the member in use the leader, or a follower."""
-    ids = {}
-    for member in cluster:
-        async with Caller(member) as caller:
-            status = await caller("Status")
-        ids[member] = status.header.member_id
-    [leader] = [member for member in cluster if ids[member] == status.leader]
-    if (leader is used) != (role == "leader"):
-        target = used if role == "leader" else next(one for one in cluster if one is not used)
-        async with Caller(leader) as caller:
-            await caller("MoveLeader", targetID=ids[target])
+    other = next(member for member in cluster if member is not used)
+    await asyncio.to_thread(move_leader, cluster, used if role == "leader" else other)
 
 
 class Load:

@@ -93,7 +93,7 @@ def test_nobody_holds_the_loop(tmp_path: Path, name: str) -> None:
 async def ask_all(client: Client, port: int) -> None:
     """Ask each method once, so that all modules are loaded. Importing them takes many calls."""
     paths = [rpc.path for rpc in COMPARED if rpc.kind is MethodKind.UNARY]
-    asked = (client.channel.unary(path, b"") for path in paths)
+    asked = (client.unary(path, b"") for path in paths)
     await asyncio.gather(*asked, return_exceptions=True)
     flood = Flood(port, posted(Chance(), METHODS[RANGE.path]).pieces)
     await client.call(RANGE, key=b"honest")

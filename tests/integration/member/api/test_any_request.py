@@ -128,7 +128,7 @@ class Maker:
 async def unary(client: Client, path: str, message: bytes) -> bool:
     """Whether it was answered well."""
     try:
-        await client.channel.unary(path, message, timeout=20)
+        await client.unary(path, message, timeout=20)
     except RpcError:
         return False
     return True
@@ -136,7 +136,7 @@ async def unary(client: Client, path: str, message: bytes) -> bool:
 
 async def stream(client: Client, maker: Maker) -> None:
     path = maker.chance.choice(list(STREAMS))
-    call = await client.channel.stream(path, timeout=20)
+    call = await client.stream(path, timeout=20)
     try:
         for _ in range(maker.chance.randrange(1, 5)):
             message = maker.message(STREAMS[path]).SerializeToString()

@@ -12,22 +12,14 @@ from typing import Any, Final
 import pytest
 
 from kvorum.common import errors
+from kvorum.common.h2.core import RpcError
 from kvorum.common.instruments import Histogram
 from kvorum.common.net.dialer import Dialer
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.embed import Member, ServerConfig
 from kvorum.member.peer.http_client import HttpClient
-from tests.harness.embedded import (
-    CALL_SECONDS,
-    Client,
-    Refused,
-    config_of,
-    ending,
-    read,
-    serving,
-    status,
-    story,
-)
+from tests.harness.channels import CALL_SECONDS
+from tests.harness.embedded import Client, config_of, ending, read, serving, status, story
 from tests.harness.rpc import (
     ALARM,
     COMPACT,
@@ -176,7 +168,7 @@ async def maintenance(client: Client) -> None:
     await client.call(HASH_KV, revision=revision)
     await client.call(COMPACT, revision=revision, physical=True)
     await client.call(DEFRAGMENT)
-    await ending(await server_stream(client.channel, "/etcdserverpb.Maintenance/Snapshot", b""))
+    await ending(await server_stream(client, "/etcdserverpb.Maintenance/Snapshot", b""))
     await client.call(ROLE_ADD, name="reader")
 
 
@@ -228,7 +220,7 @@ async def joined(
             try:
                 await client.call(MEMBER_PROMOTE, ID=added.member.ID)
                 break
-            except Refused:
+            except RpcError:
                 await asyncio.sleep(0.01)
         await client.put(b"k")
         yield

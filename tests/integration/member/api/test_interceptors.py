@@ -17,16 +17,8 @@ from kvorum.common.types import NAMELESS, MemberID
 from kvorum.embed import Member
 from kvorum.member.api.methods import METHODS
 from kvorum.member.api.rpc.auth_interceptor import AuthInterceptor
-from tests.harness.embedded import (
-    CALL_SECONDS,
-    Client,
-    Refused,
-    ending,
-    read,
-    serving,
-    status,
-    story,
-)
+from tests.harness.channels import CALL_SECONDS
+from tests.harness.embedded import Client, ending, read, serving, status, story
 from tests.harness.rpc import MEMBER_LIST, PUT, RANGE, STATUS
 from tests.harness.streams import server_stream
 
@@ -69,7 +61,7 @@ async def test_a_learner_answers_what_needs_no_consensus(tmp_path: Path) -> None
         for path in (WATCH, KEEP_ALIVE):
             stream = await client.stream(path)
             assert await ending(stream) == refused
-        snapshot = await server_stream(client.channel, "/etcdserverpb.Maintenance/Snapshot", b"")
+        snapshot = await server_stream(client, "/etcdserverpb.Maintenance/Snapshot", b"")
         assert await ending(snapshot) == (Code.OK, "")
         set_learner(member, False)  # it was promoted
         await client.put(b"k", b"w")
@@ -80,7 +72,7 @@ async def insisting(client: Client) -> tuple[Code, str]:
     """The end of a range by a client that insists on a leader."""
     request = pb.RangeRequest(key=b"k", serializable=True).SerializeToString()
     try:
-        await client.channel.unary(RANGE.path, request, timeout=CALL_SECONDS, metadata=INSIST)
+        await client.unary(RANGE.path, request, timeout=CALL_SECONDS, metadata=INSIST)
     except RpcError as error:
         return Code(error.code), error.message
     return Code.OK, ""
@@ -93,10 +85,10 @@ async def test_who_insists_on_a_leader_is_refused_without_one(tmp_path: Path) ->
         set_leader(member, 0)
         assert await insisting(client) == status(errors.NoLeader)
         await client.call(RANGE, key=b"k", serializable=True)  # who does not insist is answered
-        stream = await client.channel.stream(WATCH, metadata=INSIST)
+        stream = await client.stream(WATCH, metadata=INSIST)
         assert await ending(stream) == status(errors.NoLeader)
         set_learner(member, True)
-        with pytest.raises(Refused, match=errors.NotSupportedForLearner.message):
+        with pytest.raises(RpcError, match=errors.NotSupportedForLearner.message):
             await client.call(PUT, key=b"k")
         set_learner(member, False)
         set_leader(member, member.server.id)
@@ -110,7 +102,7 @@ async def test_streams_of_those_who_insist_end_when_there_is_no_leader_for_long(
     async with serving(tmp_path, heartbeat_interval=10, election_timeout=50) as (member, client):
         streams = {}
         for name, metadata in (("insists", INSIST), ("does not", ())):
-            streams[name] = stream = await client.channel.stream(WATCH, metadata=metadata)
+            streams[name] = stream = await client.stream(WATCH, metadata=metadata)
             await stream.send(CREATE)
             assert (await read(stream, pb.WatchResponse)).created
         assert len(member.server.state.hub.streams) == 2

@@ -159,9 +159,7 @@ async def test_a_deadline_ends_a_call_and_not_the_request(tmp_path: Path) -> Non
         )  # so the log's thread writes the next
         failpoint.enable("walBeforeSync", "1*sleep(300)")
         try:
-            late = client.channel.unary(
-                PUT.path, pb.PutRequest(key=b"k").SerializeToString(), timeout=0.05
-            )
+            late = client.unary(PUT.path, pb.PutRequest(key=b"k").SerializeToString(), timeout=0.05)
             with pytest.raises(Exception, match="deadline exceeded"):
                 await late
         finally:
@@ -201,7 +199,7 @@ async def test_a_physical_compaction_is_answered_when_it_is_done(tmp_path: Path)
 
 async def range_stream(client: Client, **fields: Any) -> StreamCall:
     request = pb.RangeRequest(**fields).SerializeToString()
-    return await server_stream(client.channel, STREAM, request)
+    return await server_stream(client, STREAM, request)
 
 
 async def chunks(stream: StreamCall) -> list[pb.RangeResponse]:

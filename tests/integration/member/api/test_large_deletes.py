@@ -10,10 +10,11 @@ from unittest.mock import patch
 
 import pytest
 
+from kvorum.common.h2.core import RpcError
 from kvorum.member.api.rpc import kv, large_deletes
 from kvorum.member.mvcc import index
 from kvorum.member.server.kv import refusals, validate
-from tests.harness.embedded import Refused, op, serving, status, story
+from tests.harness.embedded import op, serving, status, story
 from tests.harness.loops import until
 from tests.harness.rpc import DELETE_RANGE, LEASE_GRANT, PUT, RANGE, TXN
 
@@ -64,7 +65,7 @@ async def test_a_delete_whose_range_outgrows_the_limit_is_refused_and_freed(
             delete = asyncio.ensure_future(client.call(DELETE_RANGE, key=b"k", range_end=b"l"))
             await until(lambda: bool(keys._plans))
             await client.put(b"k050a")
-        with pytest.raises(Refused, match="delete"):
+        with pytest.raises(RpcError, match="delete"):
             await delete
         await until(lambda: not keys._plans)
         assert (await client.call(RANGE, key=b"k", range_end=b"l")).count == 101

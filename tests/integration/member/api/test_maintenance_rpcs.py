@@ -192,7 +192,7 @@ async def test_no_message_at_all_for_a_request_without_fields(tmp_path: Path, pa
 
 async def watch_health(client: Client, service: str = "") -> Any:
     request = healthpb.HealthCheckRequest(service=service).SerializeToString()
-    return await server_stream(client.channel, WATCH, request)
+    return await server_stream(client, WATCH, request)
 
 
 @story

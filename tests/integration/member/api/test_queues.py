@@ -11,10 +11,11 @@ from typing import Any
 import pytest
 
 from kvorum.common.errors import Code
+from kvorum.common.h2.core import RpcError
 from kvorum.common.pb import v3electionpb as electionpb
 from kvorum.embed import Member
 from kvorum.member.api.methods import METHODS
-from tests.harness.embedded import Client, Refused, ending, read, serving, story
+from tests.harness.embedded import Client, ending, read, serving, story
 from tests.harness.rpc import LEASE_GRANT, LEASE_REVOKE, RANGE, Rpc
 
 
@@ -87,7 +88,7 @@ async def test_a_waiter_without_a_lease_never_gets_the_lock(tmp_path: Path) -> N
         third = begin(client, LOCK, name=b"l", lease=3)
         await until_waiting(client, b"l", 3)
         await client.call(LEASE_REVOKE, ID=2)
-        with pytest.raises(Refused, match="UNKNOWN: mutex: session is expired"):
+        with pytest.raises(RpcError, match="UNKNOWN: mutex: session is expired"):
             await second
         assert not third.done()
         await client.call(UNLOCK, key=held.key)
@@ -107,7 +108,7 @@ async def test_a_call_that_ends_leaves_the_queue(tmp_path: Path) -> None:
         await until_waiting(client, b"l", 3)
         writer = await ask_by_http(member, "/v3/lock/lock", name="bA==")
         await until_waiting(client, b"l", 4)
-        with pytest.raises(Refused, match="DEADLINE_EXCEEDED"):
+        with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
             await begin(client, LOCK, name=b"l", timeout=0.2)
         cancelled.cancel()
         writer.close()
@@ -151,7 +152,7 @@ async def test_an_election(tmp_path: Path) -> None:
             await lease(client, number)
         observer = await client.stream(OBSERVE)
         await observer.send(electionpb.LeaderRequest(name=b"e").SerializeToString())
-        with pytest.raises(Refused, match="election: no leader"):
+        with pytest.raises(RpcError, match="election: no leader"):
             await client.call(LEADER, name=b"e")
         won = await client.call(CAMPAIGN, name=b"e", lease=1, value=b"one")
         assert (won.leader.key, won.leader.lease) == (b"e/1", 1)
@@ -163,14 +164,14 @@ async def test_an_election(tmp_path: Path) -> None:
         await client.call(PROCLAIM, leader=won.leader, value=b"still one")
         assert (await read(observer, electionpb.LeaderResponse)).kv.value == b"still one"
         await client.call(LEASE_REVOKE, ID=2)
-        with pytest.raises(Refused, match="session is expired"):
+        with pytest.raises(RpcError, match="session is expired"):
             await second
         await client.call(RESIGN, leader=won.leader)
         await client.call(RESIGN, leader=won.leader)
         assert (await third).leader.key == b"e/3"
         assert (await read(observer, electionpb.LeaderResponse)).kv.value == b"three"
         assert (await client.call(LEADER, name=b"e")).kv.value == b"three"
-        with pytest.raises(Refused, match="election: not leader"):
+        with pytest.raises(RpcError, match="election: not leader"):
             await client.call(PROCLAIM, leader=won.leader, value=b"one again")
         observer.cancel()
 

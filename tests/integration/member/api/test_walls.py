@@ -21,7 +21,7 @@ import kvorum
 from kvorum.common.h2.core import RpcError
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.embed import Cluster, Member
-from tests.harness.embedded import Client, Refused
+from tests.harness.embedded import Client
 from tests.harness.rpc import HASH_KV, LEASE_GRANT, LEASE_REVOKE, PUT, RANGE, TXN
 
 SOURCE: Final = str(Path(kvorum.__file__).parent)
@@ -165,7 +165,7 @@ async def _points(member: Member) -> dict[CodeType, str]:
             if frame.f_code not in found and serves(frame):
                 found[frame.f_code] = name
 
-        with watching(note), suppress(Refused):
+        with watching(note), suppress(RpcError):
             await request(member)
     return found
 
@@ -182,7 +182,7 @@ async def _fail_at(member: Member, point: CodeType, request: Request) -> bool:
             raise Planted
 
     async with asyncio.timeout(PATIENCE):
-        with watching(fail), suppress(Refused, RpcError, ConnectionError, EOFError):
+        with watching(fail), suppress(RpcError, ConnectionError, EOFError):
             await request(member)
     return hit
 

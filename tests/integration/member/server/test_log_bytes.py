@@ -93,12 +93,12 @@ async def test_only_what_all_members_can_read_goes_into_the_log(tmp_path: Path, 
     async with member_on(config) as (_, client):
         for rpc, fields in REQUESTS:
             message = rpc.request(**fields).SerializeToString()
-            await client.channel.unary(rpc.path, message + odd, timeout=20)
+            await client.unary(rpc.path, message + odd, timeout=20)
         txn = delimited(2, delimited(2, pb.PutRequest(key=b"in").SerializeToString() + odd) + odd)
         for _ in range(DEEP):
-            await client.channel.unary(TXN.path, txn, timeout=20)
+            await client.unary(TXN.path, txn, timeout=20)
             txn = delimited(2, delimited(4, txn))
-        await client.channel.unary(LEASE_GRANT.path, b"\x08" + LONG + b"\x10\x64", timeout=20)
+        await client.unary(LEASE_GRANT.path, b"\x08" + LONG + b"\x10\x64", timeout=20)
     entries = logged(config.wal_path)
     assert len(entries) > len(REQUESTS) + 2
     for data in entries:

@@ -9,12 +9,13 @@ from typing import Any
 import pytest
 
 from kvorum.common import errors
+from kvorum.common.h2.core import RpcError
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import ANONYMOUS
 from kvorum.member.api.rpc.kv import KVService
 from kvorum.member.api.rpc.lease import LeaseService
 from kvorum.member.server.server import Server
-from tests.harness.embedded import Client, Refused, config_of, member_on, op, serving, status, story
+from tests.harness.embedded import Client, config_of, member_on, op, serving, status, story
 from tests.harness.rpc import (
     ALARM,
     COMPACT,
@@ -38,7 +39,7 @@ async def fill(client: Client) -> int:
     for number in range(1000):
         try:
             await client.put(b"k%d" % (number % 5), VALUE)
-        except Refused as refusal:
+        except RpcError as refusal:
             if errors.NoSpace.message not in str(refusal):
                 raise
             return number

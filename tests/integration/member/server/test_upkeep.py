@@ -169,7 +169,7 @@ async def test_every_failpoint_is_passed_and_none_stops_the_loop(
         await client.call(LEASE_GRANT, ID=5, TTL=60)
         await client.call(LEASE_TTL, ID=5)
         request = pb.RangeRequest(key=b"k").SerializeToString()
-        await ending(await server_stream(client.channel, "/etcdserverpb.KV/RangeStream", request))
+        await ending(await server_stream(client, "/etcdserverpb.KV/RangeStream", request))
         await client.call(COMPACT, revision=20, physical=True)
         await client.call(DEFRAGMENT)
         await member.server.state.backend.commit()

@@ -8,10 +8,11 @@ from typing import Any
 
 import pytest
 
+from kvorum.common.h2.core import RpcError
 from kvorum.common.types import LeaseID
 from kvorum.member.mvcc.index import LayeredIndex
 from kvorum.sidecar.insight.tree import names_below, separator_below
-from tests.harness.embedded import Refused, serving, story
+from tests.harness.embedded import serving, story
 from tests.integration.sidecar.insight.insight_kit import ask, insight
 from tests.unit.member.server.server_kit import State, open_state
 
@@ -160,5 +161,5 @@ async def test_many_names_are_only_sorted_by_name(tmp_path: Path) -> None:
             member.server.state.store.put(b"%d" % number, b"", NO_LEASE)
         member.server.state.store.take_changes()
         assert len((await ask(client, "Tree", limit=5000)).nodes) == 1000
-        with pytest.raises(Refused, match="can only be sorted by name"):
+        with pytest.raises(RpcError, match="can only be sorted by name"):
             await client.call(insight("Tree"), order=1)
