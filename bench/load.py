@@ -206,13 +206,11 @@ class Load:
 def quiet() -> Iterator[None]:
     """Without the garbage collector, whose pauses would be counted as the server's."""
     gc.collect()
-    gc.freeze()
     gc.disable()
     try:
         yield
     finally:
         gc.enable()
-        gc.unfreeze()
 
 
 class ClosedLoop:

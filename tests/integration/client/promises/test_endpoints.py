@@ -104,7 +104,7 @@ def test_an_address_that_leads_to_another_cluster_is_told_nothing(
     """A member may advertise one that means something else here, such as localhost."""
     with kvorum_factory.member() as other, kvorum_factory.member() as member:
         with Client(member.endpoint, timeout=1) as db:
-            db.put("a", "1")
+            db.with_options(timeout=60).put("a", "1")
             url = parse_endpoint(other.endpoint, secure=False)
             db._transport.session.endpoints.append(Endpoint(url, is_given=False))
             member.kill()

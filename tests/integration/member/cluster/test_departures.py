@@ -18,7 +18,7 @@ from tests.harness.trio import trio
 async def test_a_failed_leader_is_replaced_in_the_next_term_without_a_timeout(
     tmp_path: Path,
 ) -> None:
-    async with trio(tmp_path) as three:
+    async with trio(tmp_path, election_timeout=2500) as three:
         await three.clients["a"].put(b"k")
         await three.agree()
         leader = three.members[three.leader()]
