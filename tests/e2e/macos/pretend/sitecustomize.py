@@ -81,7 +81,7 @@ for module, text in MISSING.items():
     for name in dir(module):
         if name in names or name.startswith(prefixes):
             delattr(module, name)
-sys.modules.pop("selectors")  # it has already chosen epoll
+sys.modules.pop("selectors", None)  # it may already have chosen epoll
 sys.modules["_scproxy"] = SimpleNamespace(_get_proxy_settings=dict, _get_proxies=dict)
 fcntl.F_GETPATH, fcntl.F_FULLFSYNC = 50, 51
 fcntl.fcntl, os.fsync, ctypes.CDLL.__getitem__ = control, fsync, symbol
