@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
@@ -94,7 +95,7 @@ def test_work_queue(run: Run, db: Client) -> None:
     worker = run("work_queue.py", "photos", "work", *command)
     assert worker.line() == "1 is done"
     for _ in range(3):
-        assert "'bad']' returned non-zero" in worker.line()
+        assert re.search(r"'bad'\]'? returned non-zero", worker.line())
     assert worker.line() == "3 is done"
     wait_for(lambda: Queue(db, "queue/photos").count() == 0, "end of the last job")
     with Queue(db, "failed/photos").take(timeout=0) as job:

@@ -147,6 +147,7 @@ def test_a_false_server_is_told_nothing(trio: Trio, tmp_path: Path) -> None:
     pair.write_text(issue(make_authority(), "n1", ["127.0.0.1"]))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pair)
+    context.num_tickets = 0  # closing with unread tickets would reset the connection
     newcomer = trio.newcomer()
     with socket.create_server(("127.0.0.1", 0)) as listening:
         address = f"127.0.0.1:{listening.getsockname()[1]}"
