@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import os
-import select
 import shutil
 import signal
 from pathlib import Path
 
 import pytest
 
+from kvorum.common.process import stat_fields
 from tests.harness.project import Project, outcome
+from tests.harness.wait import wait_for
 
 PROGRAMS = Path(__file__).parent / "programs"
 
@@ -48,11 +49,4 @@ def test_nothing_outlives_tests_that_are_killed(project: Project) -> None:
 
 
 def wait_until_gone(pid: int) -> None:
-    try:
-        watched = os.pidfd_open(pid)
-    except ProcessLookupError:
-        return
-    try:
-        assert select.select([watched], [], [], 30)[0], f"process {pid} still runs"
-    finally:
-        os.close(watched)
+    wait_for(lambda: stat_fields(pid)[:1] in ([], ["Z"]), f"end of process {pid}", timeout=30)

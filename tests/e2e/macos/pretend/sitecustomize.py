@@ -82,6 +82,7 @@ for module, text in MISSING.items():
         if name in names or name.startswith(prefixes):
             delattr(module, name)
 sys.modules.pop("selectors", None)  # it may already have chosen epoll
+os.process_cpu_count = os.cpu_count  # since 3.13, it would use sched_getaffinity
 sys.modules["_scproxy"] = SimpleNamespace(_get_proxy_settings=dict, _get_proxies=dict)
 fcntl.F_GETPATH, fcntl.F_FULLFSYNC = 50, 51
 fcntl.fcntl, os.fsync, ctypes.CDLL.__getitem__ = control, fsync, symbol
