@@ -7,6 +7,8 @@ import socket
 import struct
 from typing import Any
 
+from tests.harness.need import need
+
 _SO_ATTACH_FILTER = 26
 _DROP = struct.pack("HBBI", 0x06, 0, 0, 0)  # "return 0": keep nothing of any packet
 
@@ -16,4 +18,7 @@ def deafen(transport: Any) -> None:
     program = ctypes.create_string_buffer(_DROP, len(_DROP))
     words = struct.pack("HP", 1, ctypes.addressof(program))
     with transport.get_extra_info("socket").dup() as sock:
-        sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, words)
+        try:
+            sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, words)
+        except PermissionError:
+            need(False, "this kernel lets only root attach a filter to a TCP socket")

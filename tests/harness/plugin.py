@@ -117,7 +117,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     selected: list[pytest.Item] = []
     deselected: list[pytest.Item] = []
     for item in items:
-        for fixture in FIXTURE_MARKERS.keys() & getattr(item, "fixturenames", ()):
+        for fixture in FIXTURE_MARKERS.keys() & _fixture_names(item):
             item.add_marker(FIXTURE_MARKERS[fixture])
         if item.get_closest_marker("long") and not config.getoption("long"):
             item.add_marker(pytest.mark.skip(reason="needs --long"))
@@ -125,6 +125,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         (deselected if is_excluded else selected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected
+
+
+def _fixture_names(item: pytest.Item) -> list[str]:
+    """Include the string parameters, which a test may pass to ``getfixturevalue``."""
+    params = item.callspec.params.values() if hasattr(item, "callspec") else ()
+    return [*getattr(item, "fixturenames", ()), *(one for one in params if isinstance(one, str))]
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -132,6 +132,7 @@ async def test_a_new_stream_replaces_the_old(tmp_path: Path) -> None:
         new.close()
 
 
+@pytest.mark.root
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="asks the system about TCP")
 @story
 async def test_an_election_does_not_wait_for_streams_that_were_cut(tmp_path: Path) -> None:
