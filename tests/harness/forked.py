@@ -249,6 +249,8 @@ def main_of(program: str) -> Callable[[], int]:
     """Where a program begins. What its commands import is imported here, once."""
     if program.startswith("python"):
         return _run_code
+    if program == "env":  # the fuzzer plants its faults in a new interpreter
+        return lambda: os.execvp(program, sys.argv)
     package = _TOOLS.get(program)
     if package is None:
         return import_module("kvorum.commands.cli.server").main  # type: ignore[no-any-return]
