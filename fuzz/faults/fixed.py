@@ -17,6 +17,7 @@ from kvorum.common.config import ServerConfig
 from kvorum.common.errors import EtcdError
 from kvorum.common.h2.server import Call, budget
 from kvorum.common.h2.server.http1 import Http1Connection
+from kvorum.embed import member
 from kvorum.member.api.origins import OwnPages
 from kvorum.member.api.rpc import unary
 from kvorum.member.mvcc.ownership import Ownership
@@ -97,6 +98,8 @@ def _archive_told() -> None:
 
 def _show(message: str, seen: Any) -> None:
     replace(audience, "FIELDS", lambda fields: {**fields, message: seen})
+    # A sidecar in its own process would not have the fault.
+    replace(member, "has_interpreter", lambda _: lambda: False)
 
 
 @fault("command-line-told", door="secrets", seed=11)
