@@ -170,9 +170,12 @@ class Member:
         return ended(self.process, timeout)
 
     def pause(self) -> None:
+        """Return once all threads have stopped. Each first completes its call to the disk."""
         assert self.process is not None
         self.paused = True
         self.process.send_signal(signal.SIGSTOP)
+        if self.running:
+            os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def resume(self) -> None:
         assert self.process is not None
