@@ -196,8 +196,8 @@ def _launch(control: socket.socket) -> None:
     assert threading.active_count() == 1, "a fork would lack the other threads"
     while True:
         question, files, _, _ = socket.recv_fds(control, 1 << 20, 2)
-        if not question:
-            return
+        if not question:  # the tests have ended, perhaps without stopping their members
+            os.killpg(0, signal.SIGKILL)
         command, env, folder = json.loads(question)
         main = main_of(Path(command[0]).name)
         told, tell = os.pipe()

@@ -75,6 +75,15 @@ def pytest_configure(config: pytest.Config) -> None:
         # Linux shares the CPU between sessions first ("The autogroup feature" in sched(7)), and
         # members have their own. Otherwise, all workers together would count as one of those.
         os.setsid()
+        _kill_group_after_exit()
+
+
+def _kill_group_after_exit() -> None:
+    """After Ctrl-C, xdist kills its workers before their fixtures have stopped the servers."""
+    reader, _open_until_exit = os.pipe()
+    command = ["/bin/sh", "-c", "read _; kill -KILL 0"]
+    os.posix_spawn(command[0], command, {}, file_actions=[(os.POSIX_SPAWN_DUP2, reader, 0)])
+    os.close(reader)
 
 
 def pytest_sessionstart() -> None:
