@@ -299,8 +299,15 @@ def test_nobody_can_replace_a_member_that_runs(three: list[Member]) -> None:
         assert len(client.call(MEMBER_LIST).members) == 3
 
 
-def test_a_record_whose_revision_has_another_length_is_repaired(three: list[Member]) -> None:
-    """No other member can have such a revision, so asking them for it would never end."""
+@pytest.mark.parametrize(
+    ("length", "revision"),
+    [(REV_KEY_LEN + 2, 30), (REV_KEY_LEN, 30 ^ 1 << 56), (REV_KEY_LEN, 30 ^ 16)],
+    ids=["longer", "out of order", "of another record"],
+)
+def test_a_record_whose_revision_has_changed_is_repaired(
+    three: list[Member], length: int, revision: int
+) -> None:
+    """Looking up the record, or asking other members for it, would never end."""
     victim = three[2]
     victim.stop()
     Manifest(victim.data_dir / "member").update(log_is_complete=False)
@@ -308,8 +315,9 @@ def test_a_record_whose_revision_has_another_length_is_repaired(three: list[Memb
     with victim.database().open("r+b") as file:
         # In LMDB, the length of a key directly precedes it.
         node = REV_KEY_LEN.to_bytes(2, sys.byteorder) + rev_key(30, 0)
+        changed = length.to_bytes(2, sys.byteorder) + rev_key(revision, 0)
         for found in re.finditer(re.escape(node), file.read()):
-            os.pwrite(file.fileno(), (REV_KEY_LEN + 2).to_bytes(2, sys.byteorder), found.start())
+            os.pwrite(file.fileno(), changed, found.start())
     with suppress(RpcFailed):
         call(victim, HASH_KV)
     wait_for(lambda: "replaced the damaged database" in victim.log_text(), "the repair")

@@ -15,7 +15,7 @@ from kvorum.common.types import Item
 from kvorum.member.backend.bucket import PREFIX, Bucket, loaded_item, loaded_items, stored_key
 from kvorum.member.backend.database import DAMAGED
 from kvorum.member.backend.errors import BackendError, CorruptError, CorruptRecord, ViewLostError
-from kvorum.member.backend.sums import OnCorruptRow, corrupt_row, loaded
+from kvorum.member.backend.sums import OnCorruptRow, corrupt_row, is_sound, loaded
 
 CHUNK: Final = 128
 """How many pairs `ReadView.items` reads at a time while it holds the lock."""
@@ -61,12 +61,21 @@ def stored_rows(
 ) -> Iterator[Item]:
     """Like `stored_range`, but with the keys as LMDB stores them. Rows that ``visible`` omits are
     not checked, because they may be damaged records whose repair is not committed yet."""
+
+    def corrupt(key: bytes) -> BackendError:
+        # A repair looks a record up by its key. If that finds no damage, the key itself has
+        # changed, and the reader would wait for a repair and then fail again, forever.
+        stored = txn.get(key, None, source.dbs[bucket]) if key else None
+        if stored is None or is_sound(key, stored):
+            return source.report(CorruptError(f"the table {bucket} has a damaged key"))
+        return on_corrupt_row(source, bucket)(key)
+
     try:
         cursor = txn.cursor(source.dbs[bucket])
         if not cursor.set_range(lo):
             return
         last = b""
-        for item in loaded(visible(iter(cursor)), on_corrupt_row(source, bucket)):
+        for item in loaded(visible(iter(cursor)), corrupt):
             key = item[0]
             # The page has valid rows, but belongs elsewhere in the file.
             if key <= last:
