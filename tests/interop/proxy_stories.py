@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import queue
+import time
 from enum import Enum
 from typing import Any
 
@@ -210,12 +211,23 @@ def leases(way: Way) -> None:
 
 def _renew(way: Way, flaw: Flaw | None = None) -> None:
     """Renew lease 1. Unlike `Way.ask`, keep the stream open until the response has arrived."""
+    reply = _renewal(way, flaw)
+    # etcd's proxy counts a request only after it has started the renewal, and drops a response
+    # that arrives in between.
+    if way.flawed and flaw is None and reply.code == "no response":
+        time.sleep(1)  # otherwise, it would merge the new stream with the one that is closing
+        reply = _renewal(way, flaw)
+    way.record("LeaseKeepAlive", reply, flaw)
+
+
+def _renewal(way: Way, flaw: Flaw | None) -> Reply:
     method, fields = "LeaseKeepAlive", {"ID": 1}
     replies: queue.SimpleQueue[Reply] = queue.SimpleQueue()
     stream = way.client.stream(RPCS[method].path, metadata=way.metadata)
     stream.start(lambda body: replies.put(Reply(body)), replies.put).send(_encode(method, fields))
-    way.record(method, way.next_of(replies, flaw), flaw)
+    reply = way.next_of(replies, flaw)
     stream.close()
+    return reply
 
 
 def watches(way: Way) -> None:

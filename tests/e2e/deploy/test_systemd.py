@@ -79,7 +79,7 @@ class Machine:
         allow(self._process.poll() is None, f"no container starts: {self._log.read_text()[-300:]}")
         children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text()
         for child in map(int, children.split()):
-            with suppress(FileNotFoundError):  # a helper of its start, which has ended meanwhile
+            with suppress(FileNotFoundError, ProcessLookupError):  # a helper that has just ended
                 if Path(f"/proc/{child}/comm").read_text() == "systemd\n":
                     return child
         return None
