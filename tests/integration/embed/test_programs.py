@@ -53,13 +53,22 @@ def test_a_script_that_is_interrupted_while_it_waits(tmp_path: Path) -> None:
     """With two members wanted and one there, the start would take for ever."""
     own = f"http://127.0.0.1:{free_port()}"
     script = f"""
-import os, signal, threading
+import os, signal, socket, threading
 from kvorum import embed
 signal.signal(signal.SIGINT, signal.default_int_handler)
-threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGINT)).start()
+other = socket.create_server(("127.0.0.1", 0))
+cluster = "a={own},b=http://127.0.0.1:%d" % other.getsockname()[1]
+
+def interrupt():
+    # Not during the imports: Python may lose the signal there, and protobuf's C module may crash.
+    other.accept()[0].close()
+    other.close()
+    os.kill(os.getpid(), signal.SIGINT)
+
+threading.Thread(target=interrupt).start()
 try:
     with embed.run(name="a", data_dir={str(tmp_path)!r}, listen_client_urls="{ANY}",
-                   listen_peer_urls="{own}", initial_cluster="a={own},b=http://127.0.0.1:2"):
+                   listen_peer_urls="{own}", initial_cluster=cluster):
         print("started")
 except KeyboardInterrupt:
     print("interrupted")
