@@ -41,6 +41,7 @@ from kvorum.common.pb.wire import delimited
 from kvorum.member.api.methods import METHODS, MethodKind
 from kvorum.member.backend.image import FORMAT
 from kvorum.member.peer.handshake import IMAGES
+from kvorum.member.peer.service import MAX_OTHER_BODY
 
 CONNECTIONS: Final = (1, 3, 30, 300)
 REPEATS: Final = (1, 30, 1_000, 200_000)
@@ -350,5 +351,8 @@ class PeerFloods:
     def make(self, chance: Chance) -> Flood:
         size = chance.pick((0, 1_000_000, 60_000_000))
         start, unit = chance.pick(((b"", b"\x3a\x00"), (b"[", b"[],"), (b"", b"\x08\x00")))
-        flood = _flood(chance, chance.pick(_PEER_PATHS), start + unit * (size // len(unit)))
+        path = chance.pick(_PEER_PATHS)
+        if size < WIDE and not path.startswith("/raft"):
+            size = min(size, MAX_OTHER_BODY - len(start))  # as much as is still parsed
+        flood = _flood(chance, path, start + unit * (size // len(unit)))
         return replace(flood, asks_for_image=chance.often(70))

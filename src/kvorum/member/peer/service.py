@@ -53,9 +53,10 @@ PEER_LIMITS: Final = Limits(
 
 MAX_FIELDS: Final = 200_000
 """Maximum number of fields in a posted message. A megabyte of small entries has half as many."""
-MAX_OTHER_BODY: Final = 1 << 20
+MAX_OTHER_BODY: Final = 128 << 10
 """Maximum bytes in the body of a request that is neither a Raft message nor a snapshot. Such
-bodies are JSON or protobuf, which grow many times larger when they are parsed."""
+bodies are JSON or protobuf, which grow many times larger when they are parsed. That blocks the
+event loop, and the memory budget does not count the sidecar's copies."""
 
 _PIPELINE: Final = "/raft"
 _STREAMS: Final = "/raft/stream/"

@@ -169,6 +169,14 @@ async def said(node: Node, data: bytes) -> bytes:
     [
         (b"\x16\x03\x01\x00\xa5\x01\x00\x00", b"400"),
         (b"POST /raft HTTP/1.1\r\nContent-Length: 99999999999\r\n" + HEAD + b"\r\n", b"413"),
+        pytest.param(
+            b"POST /kvorum/rejoin HTTP/1.1\r\nConnection: close\r\nContent-Length: 150000\r\n"
+            + HEAD
+            + b"\r\n"
+            + b"[]," * 50_000,
+            b"413",
+            id="much JSON",
+        ),
         (b"GET / HTTP/1.1\r\n" + b"X: " + b"y" * 100_000 + b"\r\n", b"431"),
         (
             b"POST /raft HTTP/1.1\r\nConnection: close\r\nContent-Length: 3\r\n"

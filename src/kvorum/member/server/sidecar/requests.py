@@ -31,8 +31,6 @@ AT_A_TIME: Final = 4
 response in memory."""
 MAX_WAITING: Final = 100
 """Maximum number of waiting requests per client."""
-MAX_PEER_BODY: Final = 128 << 10
-"""Maximum bytes in another member's request. The budget does not count the sidecar's copies."""
 
 _READ: Final[Mapping[str, Callable[[Any], KeyRange]]] = {
     "Tree": lambda request: below(request.prefix),
@@ -83,8 +81,6 @@ class SidecarRequests:
     async def _tell(self, request: HttpRequest) -> HttpResponse:
         if request.method != "POST":
             return text_response(405, "Method Not Allowed")
-        if len(request.body) > MAX_PEER_BODY:
-            return text_response(413, "Content Too Large")
         try:
             async with self._peer_places.one_for(request.peer.rpartition(":")[0]):
                 return await self._page("tell", request.path.removeprefix(PATH), request.body)
