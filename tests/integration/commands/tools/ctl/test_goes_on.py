@@ -157,8 +157,8 @@ def test_locks_and_elections_end_in_good_order(tools: Tools, name: str) -> None:
         done = [first.stop()]
         second.wait_for(b"\n")
         done.append(second.stop(signal.SIGTERM))
-        plain = {re.sub(rb'[0-9a-f]{14,16}|\d+|"key":"\w+=*"', b"#", one.out) for one in done}
-        assert len(plain) == 1
+        plain = {re.sub(rb'/[0-9a-f]+|\d+|"key":"[^"]+"', b"#", one.out) for one in done}
+        assert len(plain) == 1, [one.out for one in done]
         assert [printed.code for printed in done] == [0, 0]
         key = line.split()[1]
         assert not tools.do(f"get {key}/ --prefix").out
