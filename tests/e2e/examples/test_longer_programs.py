@@ -16,6 +16,7 @@ from urllib.request import urlopen
 import pytest
 
 from kvorum import Client, Denied, Put
+from kvorum.common.process import stat_fields
 from kvorum.recipes import Queue
 from tests.harness.binaries import Binaries
 from tests.harness.member import Member
@@ -58,6 +59,10 @@ def test_config_reload(run: Run, db: Client, tmp_path: Path) -> None:
     db.delete("config/web/host")
     assert program.line() == "reloaded"
     assert json.loads(path.read_text()) == {"port": "81"}
+    # Python ignores a KeyboardInterrupt in a finalizer, such as that of the command's Popen.
+    pid = program.process.pid
+    children = Path(f"/proc/{pid}/task/{pid}/children")
+    wait_for(lambda: not children.read_text() and stat_fields(pid)[0] == "S", "idle program")
     program.interrupt()
 
 
