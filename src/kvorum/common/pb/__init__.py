@@ -16,7 +16,8 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any, Final
 
-from google.protobuf.internal import api_implementation
+# The C module would import well_known_types by itself, but crashes if Ctrl-C interrupts that.
+from google.protobuf.internal import api_implementation, well_known_types  # noqa: F401
 from google.protobuf.internal.enum_type_wrapper import EnumTypeWrapper
 from google.protobuf.message import Message
 
