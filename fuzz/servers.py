@@ -12,6 +12,7 @@ from typing import Any, Final, Protocol
 
 from fuzz import honest
 from kvorum.common.pb import etcdserverpb as pb
+from kvorum.member.server.reactions import FAILURE_MESSAGE
 from kvorum.testing.processes import Life, Template
 from tests.harness.member import QUICK, Member
 from tests.harness.ports import free_port
@@ -28,7 +29,6 @@ SETTINGS: Final = {
 """The same for a member of ours."""
 HEALTH: Final = "/grpc.health.v1.Health/Check"
 HASH: Final = "/etcdserverpb.Maintenance/HashKV"
-LOST: Final = "cannot go on"
 
 
 class Server(Protocol):
@@ -156,8 +156,8 @@ class Kvorum(_Connected):
 
     def ended(self) -> str:
         said = (self._folder / "log").read_text("utf-8", "replace")
-        if LOST in said:
-            return next(line for line in said.splitlines() if LOST in line)[:1000]
+        if FAILURE_MESSAGE in said:
+            return next(line for line in said.splitlines() if FAILURE_MESSAGE in line)[:1000]
         return said[-1000:] or "it ended" if self._life.ended else ""
 
     def kill(self) -> None:

@@ -33,3 +33,5 @@ def test_a_planted_fault_is_found(tmp_path: Path) -> None:
         means.template.close()
     assert finding is not None
     assert finding.wrong.kind == "the member ends"
+    assert len(finding.cases) == 1, "the failure was noticed only at a later request"
+    assert "an inverted range" in finding.wrong.text

@@ -36,6 +36,8 @@ this, no more entries are applied until a commit has freed memory. They are in m
 in the backend, in the log, and in LMDB's transaction."""
 LEAVE_SECONDS: Final = 1.0
 """Seconds that a member keeps running after it has applied its own removal, as in etcd."""
+FAILURE_MESSAGE: Final = "the member cannot continue"
+"""Logged before the requests in progress fail. The fuzzer relies on this order."""
 
 lg = get_logger(__name__)
 
@@ -83,7 +85,7 @@ class Reactions:
         """Stop the member: after this error, nothing may be acknowledged."""
         if not self.failure.done():
             error = self._repair.manifest.record_failure(error)
-            lg.error("the member cannot continue", error=str(error))
+            lg.error(FAILURE_MESSAGE, error=str(error))
             self._refuse_all()
             self.failure.set_result(error)
             # A change may be half done in memory. If it reached the disk, it would count as
