@@ -9,8 +9,10 @@ import subprocess
 import sys
 from typing import Self
 
+from kvorum.common.process import stat_fields
 from tests.harness.member import ended
 from tests.harness.project import ROOT
+from tests.harness.wait import wait_for
 
 EXAMPLES = ROOT / "examples"
 END_SECONDS = 60.0
@@ -26,7 +28,7 @@ class Program:
 
     def __init__(self, name: str, *arguments: object, endpoint: str, **env: str) -> None:
         self.process = subprocess.Popen(
-            [sys.executable, str(EXAMPLES / name), *map(str, arguments)],
+            [sys.executable, "-X", "faulthandler", str(EXAMPLES / name), *map(str, arguments)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -58,7 +60,14 @@ class Program:
 
     def interrupt(self) -> None:
         """Ctrl-C, which has to end it at once."""
+        # Python loses a KeyboardInterrupt that is raised in a finalizer, and notices a signal that
+        # arrives just before a blocking call only after that call.
+        wait_for(lambda: stat_fields(self.process.pid)[0] == "S", "idle program")
         self.process.send_signal(signal.SIGINT)
+        try:
+            self.process.wait(END_SECONDS)
+        except subprocess.TimeoutExpired:
+            self.process.send_signal(signal.SIGABRT)  # faulthandler prints where it hangs
         said = self._output.read()
         assert ended(self.process, END_SECONDS) == -signal.SIGINT, said
         assert "KeyboardInterrupt" in said

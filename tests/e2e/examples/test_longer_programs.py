@@ -16,7 +16,6 @@ from urllib.request import urlopen
 import pytest
 
 from kvorum import Client, Denied, Put
-from kvorum.common.process import stat_fields
 from kvorum.recipes import Queue
 from tests.harness.binaries import Binaries
 from tests.harness.member import Member
@@ -62,7 +61,7 @@ def test_config_reload(run: Run, db: Client, tmp_path: Path) -> None:
     # Python ignores a KeyboardInterrupt in a finalizer, such as that of the command's Popen.
     pid = program.process.pid
     children = Path(f"/proc/{pid}/task/{pid}/children")
-    wait_for(lambda: not children.read_text() and stat_fields(pid)[0] == "S", "idle program")
+    wait_for(lambda: not children.read_text(), "end of the command")
     program.interrupt()
 
 
