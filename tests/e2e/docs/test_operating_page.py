@@ -153,9 +153,10 @@ def test_the_commands_of_the_page(machines: Machines) -> None:
 
 
 def identity_in(text: str) -> str:
-    found = IDENTITY.search(text)
+    """Return the ID in a line of ``member add`` or ``member list``. It has no leading zeros."""
+    found = re.match(r"(?:Member +)?([0-9a-f]+)[, ]", text)
     assert found, text
-    return found[0]
+    return found[1]
 
 
 def join(machines: Machines, begin: str, added: str) -> None:
