@@ -12,7 +12,7 @@ from typing import Any
 from kvorum.common.errors import Code
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.server.repair.manifest import Manifest
-from tests.harness.cluster import call, start_cluster
+from tests.harness.cluster import call, retry, start_cluster
 from tests.harness.forked import run_tool
 from tests.harness.member import OURS, Member
 from tests.harness.rpc import (
@@ -46,6 +46,8 @@ def filled_cluster(members: list[Member], *flags: str) -> list[Member]:
     start_cluster(members, *flags)
     with Client(members[0].endpoint) as client:
         fill(client)
+    for member in members[1:]:
+        retry(member, RANGE, "UNAVAILABLE", key=key(0))  # linearizable, so that all is applied
     return members
 
 
