@@ -9,6 +9,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -128,6 +129,18 @@ def agree(members: Sequence[Member], timeout: float = 60.0) -> None:
     wait_for(same, "the same hash everywhere", timeout=timeout)
 
 
+def _checked(load: Load, member: Member) -> bool:
+    """Return false if a restart interrupts the check: a scrub or a read may still find damage."""
+    supervise(member)
+    try:
+        load.check(member)
+    except RpcFailed as error:
+        if error.reply.code != "UNAVAILABLE":
+            raise
+        return False
+    return True
+
+
 def lead(members: Sequence[Member], member: Member) -> Member:
     """Make a member the leader, if it can be."""
     found: dict[str, Any] = {}
@@ -167,6 +180,6 @@ def run(
     load.end()
     agree(members)
     for member in members:
-        load.check(member)
+        wait_for(partial(_checked, load, member), f"response from {member.name}")
     assert not load.wrong, load.wrong[:3]
     return load
