@@ -10,7 +10,7 @@ import pytest
 
 from tests.e2e.crash.harness import CrashRun
 from tests.e2e.crash.history import Recorder
-from tests.e2e.crash.workload import Epoch, Mind, make_minds
+from tests.e2e.crash.workload import Epoch, Mind, Worker, compact, make_minds
 from tests.harness.failpoints import Failpoints
 from tests.harness.member import MemberFactory
 from tests.harness.need import allow, need
@@ -92,10 +92,16 @@ def test_a_panic_under_load_loses_nothing(
     run = CrashRun(member, seed, minds_for(name, seed))
     if name in COMPACTING:
         run.cycle(run.kill)  # so that there is something to compact
+    # If it began before the point is set, it could leave nothing for another compaction.
+    compactor = run.minds.pop("compact1", None)
 
     def panic(epoch: Epoch) -> None:
         assert epoch.recorder.wait_acks(run.rng.randint(20, 120), FIRE_SECONDS)
         points.set(name, "panic")
+        if compactor is not None:
+            worker = Worker(epoch, compactor, compact)
+            epoch.workers.append(worker)
+            worker.thread.start()
         provoke(name, member.endpoint)
         assert member.wait_exit(timeout=FIRE_SECONDS) != 0
         assert "panic" in member.log_text(), "the log does not say why"
