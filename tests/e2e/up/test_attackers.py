@@ -62,8 +62,8 @@ class Cluster:
         wanted = make_request(new_private_key(), "a stranger")
         key = KEYS + token.user
         with self.app() as app, self.first.client() as root:
-            app.put(key, wanted.text(secret))
-            written = app.get(key)
+            # A member may already have revoked the token and deleted its key.
+            written = app.get(key, revision=app.put(key, wanted.text(secret)))
             assert written is not None
             admit(self.first.home, root, written)
         return f"{key}/{wanted.answer_name}"
