@@ -227,8 +227,10 @@ def test_a_false_answer_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_leftovers_of_earlier_versions(machines: Machines) -> None:
     """Their tokens could read the cluster's secrets for an hour. They go at the next start."""
     first = machines("n1")
-    first.up()
+    token = parse_token(first.up())
     with first.client() as client:
+        # The member responds only after its own cleanup, which would delete the roles below.
+        ask(client, token, new_private_key(), "n2", say=print)
         kept = invite(first.home, client).user
         expired = new_token("a:1", b"", "")._replace(id=bytes(12)).user
         for name in ("kvorum-join-0123456789ab", expired):
