@@ -56,9 +56,11 @@ async def test_clients_take_turns_with_the_threads() -> None:
     flood = [site.ask("many") for _ in range(50)]
     await site.begun(CORES)
     honest = site.ask("one")
-    while not honest.done():
-        site.open_all()
-        await asyncio.sleep(0)
+    # One at a time. Otherwise, many could finish while the honest one's thread waits for a core.
+    while not honest.done() and len(site.made) <= 3 * CORES:
+        begun = len(site.gates)
+        site.gates[begun - CORES].set()
+        await site.begun(begun + 1)
     assert len(site.made) <= 3 * CORES
     while not all(each.done() for each in flood):
         site.open_all()
