@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from bench.load import ClosedLoop, Load
 from bench.members import Member, Program
+from bench.sources import Mixed
 from tests.harness.binaries import Binaries
 
 # An etcd that begins again waits out an election time-out first. A cheap hash makes logins quick.
@@ -35,3 +37,23 @@ def own_etcd(etcd_program: Program, tmp_path: Path) -> Iterator[Member]:
     member.start()
     yield member
     member.discard()
+
+
+@pytest.fixture
+def until_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Extend each phase of a closed loop until every kind of request has had a reply. On a busy
+    machine, one sync can take longer than a short phase."""
+    until = ClosedLoop._until
+
+    def is_answered(load: Load) -> bool:
+        if isinstance(load.source, Mixed):
+            return set(map(load.source.is_write, load.record.streams)) == {False, True}
+        return bool(load.record.streams)
+
+    def patiently(self: ClosedLoop, deadline: float) -> float:
+        now = until(self, deadline)
+        while not is_answered(self._load) and now < deadline + 60:
+            now = until(self, now + 0.01)
+        return now
+
+    monkeypatch.setattr(ClosedLoop, "_until", patiently)

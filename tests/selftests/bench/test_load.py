@@ -104,6 +104,7 @@ def test_too_few_bytes_in_all_replies_together_are_noticed(loop: Loop, etcd: Mem
         ClosedLoop(load_on(loop, etcd, source), 2).send(10)
 
 
+@pytest.mark.usefixtures("until_answered")
 def test_a_server_killed_during_the_run_is_an_error(loop: Loop, own_etcd: Member) -> None:
     load = load_on(loop, own_etcd, sources.puts(b"killed/"))
     closed = ClosedLoop(load, 5)

@@ -42,6 +42,7 @@ def test_refusals_are_counted_and_other_failures_are_not_accepted() -> None:
 
 
 @pytest.mark.parametrize("name", ["mixed-80-20", "put-rate-50", "get-token"])
+@pytest.mark.usefixtures("until_answered")
 def test_one_etcd_against_another(etcd_program: Program, tmp_path: Path, name: str) -> None:
     other = Program("other", etcd_program.command)
     runner = Runner([etcd_program, other], tmp_path, BRIEF, quietly)
@@ -58,6 +59,7 @@ def test_one_etcd_against_another(etcd_program: Program, tmp_path: Path, name: s
     assert not any(tmp_path.glob("*/*")), "data directories are deleted"
 
 
+@pytest.mark.usefixtures("until_answered")
 def test_the_whole_command_writes_a_report(etcd_program: Program, tmp_path: Path) -> None:
     path = tmp_path / "report.json"
     binary = etcd_program.command[0]
