@@ -20,6 +20,7 @@ def test_the_keyboard_goes_everywhere(view: Opens) -> None:
     shown = view()
     shown.give(cluster(odd=True), TROUBLE)
     page = shown.open()
+    expect(shown.row("Members", "n1").get_by_role("link")).to_be_visible()
     page.keyboard.press("j")
     expect(shown.row("Members", "n1").get_by_role("link")).to_be_focused()
     page.keyboard.press("ArrowDown")
@@ -65,6 +66,7 @@ def test_a_command_is_copied_whole(view: Opens) -> None:
     shown.context.grant_permissions(["clipboard-read", "clipboard-write"])
     shown.give(cluster(odd=True), TROUBLE)
     page = shown.open()
+    expect(page.get_by_role("button", name="kvorumctl member replace n2").first).to_be_visible()
     page.keyboard.press("c")
     expect(page.get_by_role("button", name="Copied")).to_be_visible()
     assert page.evaluate("navigator.clipboard.readText()") == "kvorumctl member replace n2"
