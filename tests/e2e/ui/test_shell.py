@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from playwright.sync_api import expect
@@ -14,6 +15,16 @@ if TYPE_CHECKING:
     from tests.e2e.ui.browser import View
 
 Opens = Callable[..., "View"]
+
+NOTE_ANSWERS = """{
+  const send = fetch;
+  window.answers = [];
+  window.fetch = (...request) => {
+    const sent = send(...request);
+    answers.push(sent.then((response) => response.clone().text()));
+    return sent;
+  };
+}"""
 
 
 def test_the_keyboard_goes_everywhere(view: Opens) -> None:
@@ -75,12 +86,19 @@ def test_a_command_is_copied_whole(view: Opens) -> None:
 def test_a_viewer_costs_a_request_a_second_and_sees_all_soon(view: Opens) -> None:
     shown = view()
     shown.give(cluster(odd=True), TROUBLE, goes_on=True)
-    page = shown.open()
+    page = shown.page
+    # Only the test moves the clock, and only when all is answered, however slow the machine is.
+    page.clock.pause_at(TROUBLE + timedelta(minutes=1))
+    page.add_init_script(NOTE_ANSWERS)
+    page.goto(f"{shown.url}/ui/#/")
+    page.wait_for_selector("main", state="attached")
+    page.clock.run_for(200)  # a timer loads the overview
+    page.wait_for_selector("main > *", state="attached")
     for _ in range(60):
         page.clock.run_for(1000)
-    page.wait_for_load_state("networkidle")
+        page.evaluate("Promise.all(answers).then(() => {})")
     asked = [url for url in shown.asked if "/v3/" in url]
-    assert 20 < len(asked) <= 60 + 5  # the time goes on by itself, too
+    assert 20 < len(asked) <= 60 + 5  # the first ones are sent together
     # Whatever happens is on the page within 10 s.
     often = Counter(url.partition("/insight/")[2] for url in asked)
     assert {"diagnose", "events", "held", "space", "traffic"} == often.keys()
