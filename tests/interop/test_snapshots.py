@@ -15,6 +15,7 @@ import pytest
 
 from kvorum.common.bolt.reader import BoltFile
 from tests.harness.binaries import Binaries
+from tests.harness.cluster import leader_of, retry
 from tests.harness.embedded import op
 from tests.harness.member import Member, MemberFactory
 from tests.harness.rpc import (
@@ -27,7 +28,6 @@ from tests.harness.rpc import (
     MEMBER_ADD,
     PUT,
     RANGE,
-    STATUS,
     TXN,
     Client,
 )
@@ -82,7 +82,7 @@ Tool = Callable[..., Any]
 def save(tool: Tool, member: Member, path: Path) -> Saved:
     with Client(member.endpoint).wait_connected() as client:
         tool("etcdctl", f"--endpoints={member.endpoint}", "snapshot", "save", path)
-        now = client.call(RANGE, **ALL)
+        now = retry(member, RANGE, "UNAVAILABLE", **ALL)
         found = client.call(HASH_KV)
         return Saved(path, now.header.revision, found.hash, list(now.kvs))
 
@@ -238,5 +238,4 @@ def join(client: Client, first: Member, second: Member) -> None:
     urls = [f"{m.name}=http://127.0.0.1:{m.peer_port}" for m in (first, second)]
     second.flags += [f"--initial-cluster={','.join(urls)}", "--initial-cluster-state=existing"]
     second.start()
-    with Client(second.endpoint).wait_connected() as other:
-        assert other.call(STATUS).leader
+    leader_of([first, second])
