@@ -31,6 +31,7 @@ from tests.harness.rpc import (
     TXN,
     Client,
 )
+from tests.harness.wait import wait_for
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 LEASE = 0x5A4AA206751F080E
@@ -51,6 +52,11 @@ def write(client: Client) -> None:
     client.call(COMPACT, revision=300, physical=True)
     client.call(DELETE_RANGE, key=b"k021")
     client.call(PUT, key=b"k011", value=b"again")
+
+
+def wait_version(member: Member) -> None:
+    """etcd may be healthy seconds before it decides on the cluster's version."""
+    wait_for(lambda: b"not_decided" not in member.http("/version")[1], "cluster version")
 
 
 @dataclass
@@ -123,6 +129,7 @@ def pair(
         member = module_members(binary, flags=FLAGS).start()
         with Client(member.endpoint).wait_connected() as client:
             write(client)
+        wait_version(member)
         found.append(save(tool, member, folder / f"{len(found)}.snap"))
         member.stop()
     return found[0], found[1]
@@ -234,6 +241,7 @@ def peer_hash(member: Member, revision: int) -> dict[str, Any]:
 
 def join(client: Client, first: Member, second: Member) -> None:
     url = f"http://127.0.0.1:{second.peer_port}"
+    wait_version(first)
     client.call(MEMBER_ADD, peerURLs=[url])
     urls = [f"{m.name}=http://127.0.0.1:{m.peer_port}" for m in (first, second)]
     second.flags += [f"--initial-cluster={','.join(urls)}", "--initial-cluster-state=existing"]
