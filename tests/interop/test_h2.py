@@ -122,6 +122,9 @@ async def test_our_client_with_a_grpcio_server(options: tuple[str, ...]) -> None
         assert [int(message) async for message in messages(call)] == list(range(3000))
         call = await server_stream(channel, "/t.S/Now", b"abc")
         assert [message async for message in messages(call)] == [b"abc"]
-        with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
-            await channel.unary("/t.S/Wait", b"", timeout=0.1)
-        assert json.loads(await out.readline()) == {"cancelled": True}
+        line = asyncio.create_task(out.readline())
+        while not line.done():  # grpcio starts no handler for a call that has already expired
+            with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
+                await channel.unary("/t.S/Wait", b"", timeout=0.1)
+            await asyncio.wait([line], timeout=1)
+        assert json.loads(line.result()) == {"cancelled": True}
