@@ -11,10 +11,11 @@ import pytest
 
 from kvorum.common.pb import insightpb as pb
 from tests.harness.binaries import Binaries
-from tests.harness.cluster import assert_same_state, id_of
+from tests.harness.cluster import assert_same_state, call, id_of
 from tests.harness.cluster_ctl import ClusterSide
 from tests.harness.ctl import Run, run
 from tests.harness.member import Member
+from tests.harness.rpc import STATUS
 from tests.harness.wait import wait_for
 
 
@@ -37,6 +38,10 @@ def wait_versions(side: ClusterSide, names: str, cluster: str) -> None:
         return all(v["etcdcluster"] == cluster == v.get("storage", cluster) for v in found)
 
     wait_for(agreed, f"version {cluster}")
+
+
+def wait_promoted(member: Member) -> None:
+    wait_for(lambda: not call(member, STATUS).isLearner, f"promotion of {member.name}")
 
 
 def well(side: ClusterSide, *steps: Run) -> None:
@@ -76,10 +81,13 @@ def test_members_of_both_kinds_come_and_go(
         mixed.plan(name, binary)
         add = ("member", "add", name, "--learner", f"--peer-urls={{{name}_url}}")
         well(mixed, run(asked, *add, save=name))
+        # etcd gives up if the first member that it asks has not applied the addition yet.
+        assert_same_state(mixed.members.values())
         mixed.join(name)
+        well(mixed, run(asked, "member", "promote", f"{{{name}}}"))
+        wait_promoted(mixed.members[name])
         well(
             mixed,
-            run(asked, "member", "promote", f"{{{name}}}"),
             run(f"@{name}", "put", name, "votes"),
             run("@c", "member", "update", f"{{{name}}}", f"--peer-urls={{{name}_url}}"),
         )
