@@ -150,6 +150,15 @@ LEASE = [
 ]
 
 WATCH = [
+    # This comes first, because the metric may still count the watcher of a previous command.
+    run(
+        "watch",
+        "watched",
+        "--progress-notify",
+        noticed="etcd_debugging_mvcc_watcher_total",
+        during=(run("put", "watched", "1"), run("del", "watched")),
+        lines=6,
+    ),
     run("put", "watch/a", "1"),
     run("put", "watch/a", "2"),
     run("put", "watch/b", "3"),
@@ -165,14 +174,6 @@ WATCH = [
     run("watch", "-i", stdin="watch watch/quiet\nprogress\n", lines=1),
     run("watch", "-i", stdin="sing\n"),
     run("watch", "watch/a", "--rev=1", "--", "sh", "-c", "env | grep ETCD_WATCH_ | sort", lines=21),
-    run(
-        "watch",
-        "watch/new",
-        "--progress-notify",
-        noticed="etcd_debugging_mvcc_watcher_total",
-        during=(run("put", "watch/new", "1"), run("del", "watch/new")),
-        lines=5,
-    ),
     run("watch"),
 ]
 
