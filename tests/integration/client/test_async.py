@@ -11,6 +11,7 @@ import pytest
 import uvloop
 
 from kvorum import AsyncClient, AsyncTransaction, Busy, Get, Lost, Put
+from tests.harness.loops import until
 from tests.harness.member import Member
 from tests.harness.portable import PORTABLE
 
@@ -177,8 +178,8 @@ def test_closing_a_watch_ends_its_loop(run: Callable[[Story], None]) -> None:
 
         async with changes:
             reading = asyncio.create_task(read())
-            await db.put("a", "")
-            await asyncio.sleep(0.1)
+            written = await db.put("a", "")
+            await until(lambda: changes.revision >= written)
         assert await reading == ["a"]
 
     run(story)
