@@ -277,7 +277,11 @@ def test_a_client_of_one_member_survives_its_death(members: MemberFactory, serve
                 about_one_member()
 
         next(one for one in etcd.members if one.name == "a").remove()
+        # etcd's leader silently drops a membership change until it has finished the previous one,
+        # which a follower may confirm earlier. A write in between waits for the leader.
+        etcd.put("removed", "")
         added = etcd.add_member([f"http://127.0.0.1:{free_port()}"])
+        etcd.put("added", "")
         added.update([cluster[0].peer_url])
         assert [one.peer_urls for one in etcd.members if not one.name] == [[cluster[0].peer_url]]
 
