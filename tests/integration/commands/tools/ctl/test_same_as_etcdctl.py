@@ -215,7 +215,6 @@ def test_leases(twins: Twins) -> None:
         [
             "lease list -w *",
             *each_change("lease grant 100"),
-            "lease grant 0",
             "lease grant",
             "lease grant x",
             "lease grant 99999999999",
@@ -230,6 +229,7 @@ def test_leases(twins: Twins) -> None:
             "lease revoke",
             "lease revoke x",
             "lease list x -w simple",
+            "lease grant 0",  # after the list: it expires in 2 s, on each server at another moment
         ],
     )
 
