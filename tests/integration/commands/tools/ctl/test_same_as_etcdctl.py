@@ -277,8 +277,13 @@ def test_a_learner_comes_and_goes(twins: Twins) -> None:
         theirs, ours = twins.run(f"member add n {urls} --learner {more}".split())
         assert parts(twins, twins.theirs, theirs) == parts(twins, twins.ours, ours)
         ids = [_learner(printed) for printed in twins.run(["member", "list", "-w", "simple"])]
-        for line in ("member promote ID", f"member update ID --peer-urls http://[::1]:3 {more}"):
-            found.append(_difference_with(twins, line, ids))
+        found.append(_difference_with(twins, "member promote ID", ids))
+        update = f"member update ID --peer-urls http://[::1]:3 {more}"
+        if ids[0] == ids[1]:  # both have added it in the same second
+            found.append(_difference_with(twins, update, ids))
+        else:
+            theirs, ours = twins.run(update.split())
+            assert parts(twins, twins.theirs, theirs) == parts(twins, twins.ours, ours)
         found.append(_difference_with(twins, f"member remove ID {more}", ids))
     assert not any(found), "\n\n".join(filter(None, found))
 

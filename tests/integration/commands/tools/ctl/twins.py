@@ -34,6 +34,7 @@ QUICK_FLAGS = ("--log-level=error", "--unsafe-no-fsync", "--bcrypt-cost=4")
 FORMATS = ("simple", "json", "fields", "protobuf", "table")
 
 _CHANGING = (
+    (rb"Member [ 0-9a-f]{16} ", b"Member <id> "),  # padded with spaces
     (rb"\b\d{16,20}\b", b"<id>"),
     (rb" ?\b[0-9a-f]{14,16}\b", b"<id>"),
     (rb"took[ =:\"]+[\d.]+[a-z\xc2\xb5]+", b"took <time>"),
