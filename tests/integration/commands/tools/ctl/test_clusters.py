@@ -56,9 +56,10 @@ def test_certificates(new_reference: Binaries, secured: Member, authority: Autho
     at = ["--endpoints", secured.endpoint, "--command-timeout", "400ms"]
     health = ["endpoint", "health", *at, *known, "--cacert", authority.ca]
     wait_for(lambda: run_ours(health, b"", {}).code == 0, "the member")
+    patient = "--command-timeout=20s"  # the short one is for commands that can only time out
     for flags in (
-        [*known, "--cacert", authority.ca],
-        [*known, "--insecure-skip-tls-verify"],
+        [*known, "--cacert", authority.ca, patient],
+        [*known, "--insecure-skip-tls-verify", patient],
         known,  # the system knows no such authority
         ["--cacert", authority.ca],  # nobody knows who this is
         [],
