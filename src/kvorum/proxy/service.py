@@ -193,14 +193,17 @@ class Proxy:
         if in_order and path == TXN.path:
             await self._rewriter.rewrite(parts(request, MAX_REQUEST_PARTS), _linearize, client)
         message = request.SerializeToString()
-        ask = partial(self.upstream.ask, path, message, metadata, on_data=on_data)
+
+        async def forward(message: bytes) -> bytes:
+            with self._lanes.choose(request, len(message), client) as lane:
+                return await self.upstream.ask(path, message, metadata, on_data=on_data, lane=lane)
+
         is_cached = path == RANGE.path and request.serializable
         try:
             if is_cached:
-                raw = await self.cache.read((message, metadata), request, ask)
+                raw = await self.cache.read((message, metadata), request, partial(forward, message))
             else:
-                with self._lanes.choose(request, len(message), client) as lane:
-                    raw = await ask(lane=lane)
+                raw = await forward(message)
         finally:  # a write that fails may still have taken effect
             if path in (PUT.path, DELETE.path, TXN.path):
                 self.cache.invalidate(request)
@@ -211,8 +214,7 @@ class Proxy:
         if in_order:
             if is_cached and _revision(raw) < least:
                 request.serializable = False
-                message = request.SerializeToString()
-                raw = await self.upstream.ask(path, message, metadata, on_data=on_data)
+                raw = await forward(request.SerializeToString())
             self._revision = max(self._revision, _revision(raw))
         return await self._restore(rpc, raw, client)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -13,8 +14,10 @@ from kvorum.common.pb import etcdserverpb as pb
 from kvorum.proxy import cache
 from kvorum.proxy.lanes import Lanes
 from kvorum.proxy.messages import MAX_REQUEST_PARTS, Rewriter, parts
+from kvorum.proxy.service import Options, Proxy
 from tests.harness.loops import story
 from tests.harness.member import Member, MemberFactory
+from tests.harness.rpc import RANGE
 from tests.integration.proxy.proxy_kit import (
     RPCS,
     Caller,
@@ -125,6 +128,15 @@ def test_a_range_inside_a_write_has_other_lanes_than_a_single_key() -> None:
 def test_only_small_puts_use_the_shared_lane(size: int, is_cheap: bool) -> None:
     with Lanes().choose(pb.PutRequest(), size, "client") as lane:
         assert (lane is None) == is_cheap
+
+
+@pytest.mark.parametrize("serializable", [False, True])
+@story
+async def test_a_large_range_request_avoids_the_shared_lane(serializable: bool) -> None:
+    upstream = Mock(ask=AsyncMock(return_value=b""))
+    proxy = Proxy(upstream, Options("", "", "", "", False, False), "")
+    await proxy.ask(RANGE.path, pb.RangeRequest(key=bytes(1_000_000), serializable=serializable))
+    assert upstream.ask.call_args.kwargs.get("lane") is not None
 
 
 def test_a_client_keeps_its_lane_and_others_avoid_it() -> None:
