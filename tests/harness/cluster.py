@@ -89,16 +89,18 @@ def spawn_added(new: Member, cluster: Iterable[Member]) -> None:
 
 
 def join(new: Member, cluster: Sequence[Member], *, is_learner: bool = False) -> Member:
-    """Add and start a member, and wait until it has published its name."""
+    """Add and start a member, and wait until it serves."""
     add_member(new, cluster, is_learner=is_learner)
     spawn_added(new, cluster)
     wait_for(lambda: new.name in roles(cluster[0]), f"start of {new.name}", every=0.1)
+    id_of(new)  # a learner publishes its name before it has the log, but only responds afterwards
     return new
 
 
 def promote(learner: Member, asked: Member) -> None:
     """Make a learner a voter, as soon as it has caught up."""
     retry(asked, MEMBER_PROMOTE, "in sync with leader", ID=id_of(learner))
+    retry(learner, RANGE, "for learner", "UNAVAILABLE", key=b"x")  # it may apply this later
 
 
 def roles(member: Member) -> dict[str, bool]:

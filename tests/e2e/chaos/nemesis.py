@@ -181,9 +181,10 @@ async def panic(nemesis: Nemesis) -> None:
     if await asyncio.to_thread(victim.set_failpoint, point, "panic"):
         nemesis.tell(f"{victim.name} is to panic at {point}")
         await nemesis.hold(0.5)
-        if victim.running:
-            await asyncio.to_thread(victim.set_failpoint, point, "off")
-        else:
+        # A member that does not respond may be exiting, and must then be started again.
+        while victim.running and not await asyncio.to_thread(victim.set_failpoint, point, "off"):
+            await asyncio.sleep(0.05)
+        if not victim.running:
             nemesis.tell(f"{victim.name} has")
 
 

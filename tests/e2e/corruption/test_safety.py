@@ -48,7 +48,6 @@ from tests.harness.cluster import (
     join,
     leader_first,
     paused,
-    retry,
     roles,
     start_all,
     start_cluster,
@@ -528,8 +527,7 @@ def test_a_restore_that_fails_halfway_leaves_no_empty_cluster(
 
 def test_a_learner_is_preferred_to_a_backup(members: MemberFactory, kvorum: Path) -> None:
     [voter] = filled_cluster([members(kvorum, name="voter")])
-    learner = join(members(kvorum, name="learner"), [voter], is_learner=True)
-    retry(learner, STATUS, "UNAVAILABLE")  # it only responds once it has the log
+    join(members(kvorum, name="learner"), [voter], is_learner=True)
     voter.stop()
     voter.database().unlink()
     damage_log(voter)
@@ -637,7 +635,6 @@ def test_a_voter_and_a_learner_keep_their_roles(
 ) -> None:
     """The learner also takes the only place for learners, which the voter therefore cannot use."""
     learner = join(members(kvorum, name="learner"), three, is_learner=True)
-    retry(learner, STATUS, "UNAVAILABLE")  # it only responds once it has the log
     before = roles(three[0])
     for victim in (learner, three[2]):
         ids = {one.ID for one in call(three[0], MEMBER_LIST).members}

@@ -79,8 +79,14 @@ class Load(threading.Thread):
 
 
 def flip(member: Member, count: int, chance: random.Random, only: str = "*") -> None:
-    files = [path for path in (member.data_dir / "member").rglob(only) if path.is_file()]
-    files = [path for path in files if path.stat().st_size]
+    def list_files() -> list[Path]:
+        try:
+            paths = (member.data_dir / "member").rglob(only)
+            return [path for path in paths if path.is_file() and path.stat().st_size]
+        except FileNotFoundError:
+            return []  # the member is replacing a file
+
+    files = wait_for(list_files, f"files of {member.name}")
     for _ in range(count):
         path = chance.choice(files)
         _flip(path, chance)

@@ -51,7 +51,8 @@ def test_at_a_start_by_the_settings_alone(
     authority = Authority(read(home.authority), read(home.authority_key))
     write(home.certificate, issue(authority, "n1", ["127.0.0.1"]))
     first.start("--config-file", home.config)
-    wait_for(lambda: first.ctl("put", "a", "b") == "OK\n", "a member that can be trusted")
+    first.ctl("endpoint", "health", "--wait=1m")
+    assert first.ctl("put", "a", "b") == "OK\n"
     assert renewal(read(home.certificate)) > datetime.now(UTC)
 
 

@@ -6,6 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import chain
+from threading import Event
 
 import pytest
 
@@ -20,23 +21,25 @@ JOBS = [str(number) for number in range(30)]
 
 def test_each_job_is_done_once(store: Member, db: Client, name: str) -> None:
     """Some come while others are being done."""
-    queue = Queue(db, name)
+    queue, all_put = Queue(db, name), Event()
 
     def work(db: Client, _: int) -> list[str]:
         queue = Queue(db, name)
         done = []
-        with suppress(TimeoutError):
-            while True:
-                with queue.take(timeout=1) as job:
-                    assert job.attempt == 1
-                    done.append(job.text)
+        while not all_put.is_set() or queue.count():
+            with suppress(TimeoutError), queue.take(timeout=1) as job:
+                assert job.attempt == 1
+                done.append(job.text)
         return done
 
     with ThreadPoolExecutor(1) as pool:
         working = pool.submit(together, store.endpoint, work, range(3))
-        assert queue.put_many(JOBS[:10]) == 10
-        for job in JOBS[10:]:
-            queue.put(job)
+        try:
+            assert queue.put_many(JOBS[:10]) == 10
+            for job in JOBS[10:]:
+                queue.put(job)
+        finally:
+            all_put.set()
         done = working.result()
     assert sorted(chain(*done), key=int) == JOBS
     assert db.count(prefix=f"{name}/") == 0
@@ -48,14 +51,15 @@ def test_each_job_is_done_once_async(store: Member, name: str) -> None:
         if number == 0:
             for job in JOBS:
                 await queue.put(job)
+            all_put.set()
         done = []
-        with suppress(TimeoutError):
-            while True:
+        while not all_put.is_set() or await queue.count():
+            with suppress(TimeoutError):
                 async with queue.take(timeout=1) as job:
                     done.append(job.text)
-        assert await queue.count() == 0
         return done
 
+    all_put = Event()
     done = together_async(store.endpoint, work, range(3))
     assert sorted(chain(*done), key=int) == JOBS
 

@@ -110,7 +110,6 @@ def test_joining_as_a_learner(new: NewMember, etcd: Path, kvorum: Path) -> None:
     assert roles(theirs)["k"] is True
     promote(ours, theirs)
     assert roles(theirs) == {"a": False, "k": False}
-    retry(ours, RANGE, "for learner", "UNAVAILABLE", key=b"x")  # it applies the promotion later
     put(ours, 5, prefix="voter")
     assert_same_state([theirs, ours])
 
