@@ -182,10 +182,11 @@ async def panic(nemesis: Nemesis) -> None:
         nemesis.tell(f"{victim.name} is to panic at {point}")
         await nemesis.hold(0.5)
         # A member that does not respond may be exiting, and must then be started again.
-        while victim.running and not await asyncio.to_thread(victim.set_failpoint, point, "off"):
+        while victim.running:
+            if await asyncio.to_thread(victim.set_failpoint, point, "off"):
+                return
             await asyncio.sleep(0.05)
-        if not victim.running:
-            nemesis.tell(f"{victim.name} has")
+        nemesis.tell(f"{victim.name} has")
 
 
 async def move_leader(nemesis: Nemesis) -> None:
