@@ -278,6 +278,8 @@ def test_health_with_authentication_and_without_a_member(stage: Stage) -> None:
     assert [one.http("/health")[0] for one in pair] == [503, 200]
     member.kill()
     with ThreadPoolExecutor() as pool:
+        # The first check may still use the old connection, and then gives that as the reason.
+        assert list(pool.map(lambda one: one.http("/health")[0], pair)) == [503, 503]
         theirs, ours = pool.map(lambda one: one.http("/health"), pair)
     assert ours == theirs
     assert ours[0] == 503
