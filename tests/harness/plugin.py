@@ -178,6 +178,9 @@ def _logs_since(folder: Path, started: float) -> list[Path]:
 
 # Test the sources, even if they have been compiled. An empty value selects the compiled modules.
 os.environ.setdefault("KVORUM_PLAIN", "1")
+# If any channel is open, grpcio would restart its threads in each child that a test forks, and
+# abort once the child closes their files. No child uses grpcio.
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 pytest.register_assert_rewrite("tests.harness.doc_examples")
 if portable.PORTABLE:
     import_module("kvorum.testing.plugin")  # its fixtures start servers, so they must see Linux

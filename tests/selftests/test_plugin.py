@@ -1,0 +1,18 @@
+"""The environment that `tests.harness.plugin` sets up."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from tests.harness.forked import Forked
+from tests.harness.ports import free_port
+from tests.harness.rpc import STATUS, Client
+
+
+def test_grpcio_starts_no_threads_in_a_forked_child() -> None:
+    with Client(f"127.0.0.1:{free_port()}") as client:
+        assert client.raw(STATUS.path, b"").code == "UNAVAILABLE"
+        if not (pid := os.fork()):
+            os._exit(len(list(Path("/proc/self/task").iterdir())))
+        assert Forked(pid, []).wait() == 1
