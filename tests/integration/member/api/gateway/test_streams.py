@@ -108,7 +108,8 @@ async def test_time_limits_that_have_passed(tmp_path: Path) -> None:
 def local_calls() -> list[LocalCall]:
     """All that are in memory, also those of earlier tests."""
     gc.collect()
-    return [found for found in gc.get_objects() if isinstance(found, LocalCall)]
+    # isinstance() would evaluate lazy objects that other tests left, such as Django's settings.
+    return [found for found in gc.get_objects() if issubclass(type(found), LocalCall)]
 
 
 @story
