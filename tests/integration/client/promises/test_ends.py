@@ -105,6 +105,7 @@ def test_a_call_that_ends_after_its_client_leaves_no_connection(
 
 @pytest.mark.parametrize("endpoint", ["unix:/missing", "127.0.0.1:1"])
 def test_a_socket_that_cannot_connect_is_closed(endpoint: str) -> None:
+    gc.collect()  # or the garbage of earlier tests would warn, too
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("always", ResourceWarning)
         with Client(endpoint, timeout=0.1) as db, pytest.raises(Unavailable):
