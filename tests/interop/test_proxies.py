@@ -125,8 +125,9 @@ def test_the_stories_call_every_method() -> None:
 class Requests(Generator):
     """Random requests, except those that a proxy cannot answer like the member."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, namespace: str) -> None:
         super().__init__(seed)
+        self._namespace = namespace
         self._reads: set[bytes] = set()
 
     def take(self, count: int) -> list[Step]:
@@ -137,12 +138,23 @@ class Requests(Generator):
             is_new = step.request not in self._reads
             self._reads.add(step.request)
             return is_new
+        # A member's check for duplicate keys misses open ranges, but a namespace gives them an end.
+        if self._namespace and _puts_into_open_deletion(step):
+            return False
         # Hashes include the namespace, and large requests exceed --max-send-bytes.
         return step.path != HASH_KV.path and len(step.request) < 1 << 20
 
 
 def _may_be_cached(step: Step) -> bool:
     return step.path == RANGE.path and getattr(step.parsed(), "serializable", False)
+
+
+def _puts_into_open_deletion(step: Step) -> bool:
+    request = step.parsed() if step.path == TXN.path else None
+    found = [] if request is None else list(parts(request))
+    puts = [part for part in found if isinstance(part, pb.PutRequest)]
+    deletions = [part for part in found if isinstance(part, pb.DeleteRangeRequest)]
+    return any(one.range_end == b"\0" and one.key <= put.key for one in deletions for put in puts)
 
 
 class Side(Target):
@@ -179,7 +191,7 @@ def test_random_requests_get_the_same_answers(
     runner = Runner(Side(member), Side(pair.ours, calls=ask_both))
     with Client(pair.theirs.endpoint) as theirs:
         try:
-            runner.generate(Requests(seed), steps)
+            runner.generate(Requests(seed, namespace), steps)
         finally:
             runner.close()
     assert outcomes[None] > steps / 2
