@@ -18,6 +18,7 @@ from google.protobuf.json_format import MessageToDict
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.api.methods import METHODS
 from tests.harness.rpc import CALL_SECONDS, WATCH_PATH, Client, Reply
+from tests.harness.wait import wait_for
 
 
 class Flaw(Enum):
@@ -284,6 +285,8 @@ def cluster(way: Way) -> None:
 
 
 def maintenance(way: Way) -> None:
+    # etcd may set its storage version only 4 s after its start, which would change the status.
+    wait_for(lambda: way.behind("Status").storageVersion == "3.7.0", "storage version")
     member = way.ask("Status").header.member_id
     way.behind("Compact", revision=way.start, physical=True)
     way.ask("Hash")
