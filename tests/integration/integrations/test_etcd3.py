@@ -269,6 +269,7 @@ def test_a_client_of_one_member_survives_its_death(members: MemberFactory, serve
         for name in "k1", "k2":
             wait_for(partial(create, other, name), "a new leader")
         cluster[0].kill()
+        etcd.get("k0")  # a write would be in doubt if the end of the connection arrives after it
         etcd.put("k3", "")
         assert [one.key for one in islice(changes, 3)] == [b"k1", b"k2", b"k3"]
         assert [received.get(timeout=WAIT).key for _ in range(4)] == [b"k0", b"k1", b"k2", b"k3"]
