@@ -79,12 +79,12 @@ class Load(threading.Thread):
 
 
 def flip(member: Member, count: int, chance: random.Random, only: str = "*") -> None:
-    def list_files() -> list[Path]:
+    def list_files() -> list[Path] | None:
         try:
             paths = (member.data_dir / "member").rglob(only)
-            return [path for path in paths if path.is_file() and path.stat().st_size]
+            return [path for path in paths if path.is_file() and path.stat().st_size] or None
         except FileNotFoundError:
-            return []  # the member is replacing a file
+            return None  # the member is replacing a file
 
     files = wait_for(list_files, f"files of {member.name}")
     for _ in range(count):
