@@ -151,6 +151,10 @@ def goes_on(member: Member, before: list[Event]) -> str:
             )
             if not reply.ok:
                 return f"it takes no writes: {reply.code} {reply.details}"
+        if member.binary.name == "etcd":
+            # Before 3.5.5, a single member may acknowledge its last entry before it is in the log
+            # (etcd#14370). Let that be an entry that changes nothing.
+            client.call(DELETE_RANGE, key=b"missing")
     member.kill()
     try:
         member.start()
