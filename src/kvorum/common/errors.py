@@ -69,6 +69,24 @@ class EtcdError(Exception):
         return self.message
 
 
+class FatalCorruption(Exception):
+    """The base class for corruption that stops the member.
+
+    This is not an `EtcdError`, which would become the result of an entry on this member only.
+    """
+
+
+def status_for_exception(error: Exception) -> tuple[Code, str]:
+    """Return the code and message for a call that an unexpected exception has ended.
+
+    The exception's own message is left out, because it may contain keys and values.
+    """
+    if isinstance(error, FatalCorruption):
+        # With this code, etcd's clients retry a read on another member.
+        return Code.UNAVAILABLE, "kvorum: this member's database is damaged"
+    return Code.INTERNAL, f"internal error: {type(error).__name__}"
+
+
 class FailedPrecondition(EtcdError, code=Code.FAILED_PRECONDITION): ...
 
 

@@ -14,7 +14,18 @@ from kvorum.member.mvcc.revision import rev_key
 from kvorum.member.snap.bolt_export import BoltExport
 from kvorum.sidecar.backup.errors import BackupError
 from kvorum.sidecar.backup.member import _records
-from tests.e2e.corruption.clusters import PAGE, value
+from tests.e2e.corruption.clusters import (
+    MANY,
+    PAGE,
+    agree,
+    overwrite,
+    pages_with,
+    value,
+    write_index,
+)
+from tests.harness.cluster import call
+from tests.harness.member import Member
+from tests.harness.rpc import RANGE, RpcFailed
 
 LAST_REVISION = 200
 
@@ -51,3 +62,22 @@ def test_an_incremental_backup_fails_if_it_ends_with_the_hidden_record(view: Rea
     [hidden] = [n for n in range(2, LAST_REVISION) if view.get(Bucket.KEY, rev_key(n)) is None]
     with pytest.raises(BackupError, match=f"revision {hidden}"):
         _records(view, 50, hidden)
+
+
+@pytest.mark.parametrize("serializable", [False, True])
+def test_range_fails_with_a_retryable_code(three: list[Member], serializable: bool) -> None:
+    member = three[2]
+    write_index(member)
+    member.stop()
+    member.start()  # with an empty record cache
+    for offset, page in pages_with(member, value(20)).items():
+        [end] = struct.unpack_from("=H", page, 12)
+        overwrite(member, offset + 12, struct.pack("=H", end - 2))
+    try:
+        response = call(member, RANGE, key=b"k", range_end=b"l", serializable=serializable)
+    except RpcFailed as error:
+        outcome: str | int = error.reply.code
+    else:
+        outcome = len(response.kvs)  # a scrub was faster, and the database has been replaced
+    assert outcome in ("UNAVAILABLE", MANY)
+    agree(three)

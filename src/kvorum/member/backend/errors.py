@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from kvorum.common.errors import FatalCorruption
+
 WRONG_CHECKSUM: Final = "a row has a wrong checksum"
 
 
@@ -23,7 +25,7 @@ class LockedError(OpenError):
     """Raised when another process has the database file open. The caller can retry later."""
 
 
-class CorruptError(OpenError):
+class CorruptError(OpenError, FatalCorruption):
     """Raised when the file is damaged or is not a database."""
 
 
@@ -56,7 +58,7 @@ class DefragError(BackendError):
     """Raised when a defragmentation failed or was canceled. The database has not changed."""
 
 
-class DamagedFile(BackendError):
+class DamagedFile(BackendError, FatalCorruption):
     """Raised when a file that was built from the database is damaged. The file was deleted and the
     member must stop. The next start rebuilds the file.
 

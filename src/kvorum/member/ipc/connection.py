@@ -15,7 +15,7 @@ from inspect import isawaitable
 from itertools import count
 from typing import Any, Final, cast
 
-from kvorum.common.errors import Code, EtcdError
+from kvorum.common.errors import Code, EtcdError, status_for_exception
 from kvorum.common.failures import log_failure
 
 _SIZE: Final = 4
@@ -168,12 +168,8 @@ class ProcessConnection(asyncio.Protocol):
             answer = (_REFUSE, number, int(error.code), error.message)
         except Exception as error:
             log_failure(name, error)
-            answer = (
-                _REFUSE,
-                number,
-                int(Code.INTERNAL),
-                f"internal error: {type(error).__name__}",
-            )
+            code, message = status_for_exception(error)
+            answer = (_REFUSE, number, int(code), message)
         if self._transport is not None:
             self._send(*answer)
 

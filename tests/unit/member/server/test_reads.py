@@ -7,6 +7,7 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.types import ANONYMOUS, Index
+from kvorum.member.backend.errors import CorruptError, DamagedFile
 from kvorum.member.server.consensus import reads as module
 from kvorum.member.server.consensus.reads import LinearizableReads
 
@@ -148,9 +149,17 @@ def test_closing_refuses_all(bench: Bench) -> None:
     assert bench.log == [f"{name}: {stopped}" for name in ("sent", "gathered", "late")]
 
 
-def test_a_read_that_fails_fails_alone(bench: Bench) -> None:
+@pytest.mark.parametrize(
+    ("error", "message"),
+    [
+        (RuntimeError("a bug"), "internal error: RuntimeError"),
+        (CorruptError("a missing record"), "kvorum: this member's database is damaged"),
+        (DamagedFile("the index", "a bad row"), "kvorum: this member's database is damaged"),
+    ],
+)
+def test_exception_fails_only_its_own_read(bench: Bench, error: Exception, message: str) -> None:
     def broken(request: Any, caller: Any) -> None:
-        raise RuntimeError("a bug")
+        raise error
 
     bench.read("before")
     bench.reads.read(broken, "x", Failing(bench, "broken"))
@@ -158,7 +167,7 @@ def test_a_read_that_fails_fails_alone(bench: Bench) -> None:
     bench.reads.send()
     bench.reads.confirm(bench.asked[0], Index(0))
     bench.reads.release(Index(0))
-    assert bench.log == ["before", "broken: internal error: RuntimeError", "after"]
+    assert bench.log == ["before", f"broken: {message}", "after"]
 
 
 def test_clients_take_turns_when_there_is_no_time_for_all() -> None:

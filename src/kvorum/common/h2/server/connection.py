@@ -14,7 +14,7 @@ from functools import partial
 from struct import Struct
 from typing import Final, cast
 
-from kvorum.common.errors import Code, EtcdError, MemoryBudgetExhausted
+from kvorum.common.errors import EtcdError, MemoryBudgetExhausted, status_for_exception
 from kvorum.common.h2.core import frames
 from kvorum.common.h2.core.endpoint import Endpoint
 from kvorum.common.h2.core.frames import (
@@ -426,7 +426,7 @@ class ServerConnection(Endpoint):
             call.fail(error.code, error.message)
             return
         self.service.report(call.path, error)
-        call.fail(Code.INTERNAL, f"internal error: {type(error).__name__}")
+        call.fail(*status_for_exception(error))
 
     def broken(self, call: Call, error: Exception) -> None:
         """Close the connection because sending the response to a call has failed, so it is unclear

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
-from kvorum.common.errors import Code, EtcdError, Report
+from kvorum.common.errors import Code, EtcdError, Report, status_for_exception
 from kvorum.common.h2.server.call import MAX_ASKED, Call
 from kvorum.common.h2.server.heads import RequestHead
 from kvorum.common.h2.server.http import HttpRequest
@@ -177,7 +177,7 @@ class LocalCall(Call):
     def broken(self, error: Exception) -> None:
         """End the call because of an internal error, and report it."""
         self._traffic.report(self.path, error)
-        self.fail(Code.INTERNAL, f"internal error: {type(error).__name__}")
+        self.fail(*status_for_exception(error))
 
     # The response
 

@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 from google.protobuf.message import DecodeError
 
 from kvorum.common import errors
-from kvorum.common.errors import Code, EtcdError, Report
+from kvorum.common.errors import EtcdError, Report, status_for_exception
 from kvorum.common.failures import log_failure
 from kvorum.common.h2.server.call import Call
 from kvorum.common.types import ANONYMOUS, Principal, Revision
@@ -374,7 +374,6 @@ def break_off(caller: Caller, served: str, error: Exception, report: Report) -> 
     internal error."""
     report(served, error)
     try:
-        # Only the exception's name, because its message may contain keys and values.
-        caller.fail(Code.INTERNAL, f"internal error: {type(error).__name__}")
+        caller.fail(*status_for_exception(error))
     except Exception as why:
         report(served, why)

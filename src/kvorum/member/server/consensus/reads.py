@@ -18,7 +18,7 @@ from time import perf_counter
 from typing import Any, Final
 
 from kvorum.common import errors
-from kvorum.common.errors import Code, EtcdError
+from kvorum.common.errors import EtcdError, status_for_exception
 from kvorum.common.failures import brief
 from kvorum.common.log import get_logger
 from kvorum.common.rounds import Rounds, client_of
@@ -193,9 +193,9 @@ class LinearizableReads:
         try:
             run(request, caller)
         except Exception as error:
-            # This is a bug in the server. But a read changes nothing, so the member can continue.
+            # A read changes nothing, so a bug need not stop the member.
             lg.error("failed to serve a read", request=type(request).__name__, error=brief(error))
-            caller.fail(Code.INTERNAL, f"internal error: {type(error).__name__}")
+            caller.fail(*status_for_exception(error))
 
     def expire(self, now: float, timeout: float) -> None:
         """Repeat requests to Raft that got no response, and fail the reads that are older than

@@ -21,7 +21,7 @@ from time import perf_counter
 from typing import Any, Final, Protocol
 
 from kvorum.common import errors
-from kvorum.common.errors import Code, EtcdError
+from kvorum.common.errors import Code, EtcdError, status_for_exception
 from kvorum.common.failures import brief
 from kvorum.common.h2.server import Call
 from kvorum.common.h2.server.budget import SMALL
@@ -303,9 +303,9 @@ class LongReads:
             answer.fail(error.code, error.message)
             return True
         except Exception as error:
-            # This is a bug in the server. But a read changes nothing, so the member can continue.
+            # A read changes nothing, so a bug need not stop the member.
             lg.error("failed to serve a long read", error=brief(error))
-            answer.fail(Code.INTERNAL, f"internal error: {type(error).__name__}")
+            answer.fail(*status_for_exception(error))
             return True
         if isinstance(step, CorruptRecord):
             self._wait_for_repair(answer, step)
