@@ -120,6 +120,7 @@ class Launcher:
         out: IO[bytes],
         *,
         errors: IO[bytes] | None = None,
+        stdin: int | None = None,
         folder: Path | None = None,
     ) -> Forked:
         """Run one of our programs, or ``python -c`` with code that uses them. ``out`` takes what it
@@ -127,6 +128,8 @@ class Launcher:
         question = json.dumps([command, dict(env), str(folder or Path.cwd())]).encode()
         with self._turn, _adopting():
             files = [out.fileno(), (errors or out).fileno()]
+            if stdin is not None:
+                files.append(stdin)
             socket.send_fds(self._control, [question], files)
             answer = self._control.recv(100)
         assert answer, "the process that members are forked from has ended"
@@ -195,7 +198,7 @@ def _launch(control: socket.socket) -> None:
     _try_one()
     assert threading.active_count() == 1, "a fork would lack the other threads"
     while True:
-        question, files, _, _ = socket.recv_fds(control, 1 << 20, 2)
+        question, files, _, _ = socket.recv_fds(control, 1 << 20, 3)
         if not question:  # the tests have ended, perhaps without stopping their members
             os.killpg(0, signal.SIGKILL)
         command, env, folder = json.loads(question)
@@ -273,7 +276,7 @@ def _live(
     """In the fork: be the program, and never come back to the launcher's code."""
     code = 1
     try:
-        for number, file in enumerate(files, start=1):
+        for number, file in zip((1, 2, 0), files, strict=False):
             os.dup2(file, number)
             os.close(file)
         os.environ.clear()

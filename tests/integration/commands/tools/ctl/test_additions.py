@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from kvorum.commands.tools.ctl import check, transfer
+from kvorum.commands.tools.ctl.main import main
 from kvorum.commands.tools.ctl.tree import lines
 from kvorum.commands.tools.errors import Failure
 from tests.harness.binaries import Binaries
@@ -206,19 +207,23 @@ def test_keys_are_completed_part_by_part(server: Member) -> None:
     assert complete("get", "missing") == []
 
 
-def test_check_perf_judges(server: Member, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_perf_judges(
+    server: Member, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.setattr(check, "SECONDS", 0.5)
-    done = run(server, "check", "perf", "--auto-compact", "--auto-defrag")
-    text = done.out.decode()
+    code = main(
+        ["--endpoints", server.endpoint, "check", "perf", "--auto-compact", "--auto-defrag"]
+    )
+    text = capfd.readouterr().out
     assert "Throughput" in text
-    assert done.code == (0 if text.endswith("\nPASS\n") else 1)
+    assert code == (0 if text.endswith("\nPASS\n") else 1)
     assert not run(server, "get", "/etcdctl-check-perf/", "--prefix").out
     run(server, "put", "p/1", "x")
     assert run(server, "check", "perf", "--prefix", "p/").code == 3
 
 
 def test_a_slow_clean_up_says_nothing_of_the_writes(
-    server: Member, monkeypatch: pytest.MonkeyPatch
+    server: Member, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     """It has its own time, and is not counted as theirs."""
     spent = 0.0
@@ -232,7 +237,8 @@ def test_a_slow_clean_up_says_nothing_of_the_writes(
     monkeypatch.setattr(check, "SECONDS", 0.1)
     monkeypatch.setattr(check, "monotonic", lambda: monotonic() + spent)
     monkeypatch.setattr(check, "_clean_up", slow)
-    text = run(server, "check", "perf").out.decode()
+    main(["--endpoints", server.endpoint, "check", "perf"])
+    text = capfd.readouterr().out
     assert " writes/s" in text
     assert " 0 writes/s" not in text
 

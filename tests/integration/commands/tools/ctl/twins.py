@@ -4,7 +4,6 @@ so they stay alike, and the tools must print the same."""
 from __future__ import annotations
 
 import difflib
-import gc
 import os
 import re
 import shlex
@@ -12,19 +11,14 @@ import signal
 import subprocess
 import sys
 import tempfile
-import traceback
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from importlib import import_module
 from pathlib import Path
-from pkgutil import iter_modules
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
-from kvorum.commands.tools import ctl
-from kvorum.commands.tools.ctl.main import main
 from tests.harness.binaries import Binaries
 from tests.harness.cluster import start_all
-from tests.harness.forked import Forked
+from tests.harness.forked import Forked, launcher
 from tests.harness.member import Member, MemberFactory
 from tests.harness.ports import free_port
 from tests.harness.wait import wait_for
@@ -46,10 +40,6 @@ _CHANGING = (
     (rb'("dbSize(InUse)?":|"DBSize(InUse)?" : )\d+', rb"\1<size>"),
 )
 """What differs from run to run."""
-
-
-for _module in iter_modules(ctl.__path__, f"{ctl.__name__}."):
-    import_module(_module.name)  # here, and not in each fork
 
 
 class Printed(NamedTuple):
@@ -134,18 +124,12 @@ PROGRAM = (sys.executable, "-c", "from kvorum.commands.tools.ctl.main import sta
 """kvorumctl as a program of its own."""
 
 
-class Fork(Forked):
-    """kvorumctl in a fork of this process, where Python has started already."""
-
-    def __init__(
-        self, args: Sequence[str], environ: Mapping[str, str], files: tuple[int, ...]
-    ) -> None:
-        sys.stdout.flush()
-        sys.stderr.flush()
-        pid = os.fork()
-        if pid == 0:
-            _become_tool(args, environ, files)
-        super().__init__(pid, args)
+def _start(
+    args: Sequence[str], environ: Mapping[str, str], stdin: int, out: IO[bytes], errors: IO[bytes]
+) -> Forked:
+    env = {name: value for name, value in os.environ.items() if not name.startswith("ETCDCTL_")}
+    env.update(environ)
+    return launcher().start(["kvorumctl", *args], env, out, errors=errors, stdin=stdin)
 
 
 class Running:
@@ -155,10 +139,9 @@ class Running:
         self._out = tempfile.TemporaryFile()  # noqa: SIM115 - closed by `end`
         self._error = tempfile.TemporaryFile()  # noqa: SIM115
         source, self._input = os.pipe()
-        self.process: Fork | subprocess.Popen[bytes]
+        self.process: Forked | subprocess.Popen[bytes]
         if etcdctl is None:
-            files = source, self._out.fileno(), self._error.fileno()
-            self.process = Fork(args, environ, files)
+            self.process = _start(args, environ, source, self._out, self._error)
         else:
             self.process = subprocess.Popen(
                 [etcdctl, *args],
@@ -212,7 +195,7 @@ def run_ours(args: Sequence[str], given: bytes, environ: Mapping[str, str]) -> P
         source, out, error = (stack.enter_context(tempfile.TemporaryFile()) for _ in range(3))
         source.write(given)
         source.seek(0)
-        fork = Fork(args, environ, (source.fileno(), out.fileno(), error.fileno()))
+        fork = _start(args, environ, source.fileno(), out, error)
         try:
             code = fork.wait()
         finally:
@@ -220,25 +203,3 @@ def run_ours(args: Sequence[str], given: bytes, environ: Mapping[str, str]) -> P
         out.seek(0)
         error.seek(0)
         return Printed(out.read(), error.read().decode("utf-8", "replace"), code)
-
-
-def _become_tool(args: Sequence[str], environ: Mapping[str, str], files: tuple[int, ...]) -> None:
-    gc.disable()  # or it would look through all of pytest
-    code = 99
-    try:
-        for number, file in enumerate(files):
-            os.dup2(file, number)
-        os.closerange(3, 1024)  # the other ends of pipes among them
-        sys.stdin = open(0, encoding="utf-8", errors="surrogateescape")  # noqa: SIM115
-        sys.stdout = open(1, "w", encoding="utf-8")  # noqa: SIM115
-        sys.stderr = open(2, "w", encoding="utf-8")  # noqa: SIM115
-        for name in [name for name in os.environ if name.startswith("ETCDCTL_")]:
-            del os.environ[name]
-        os.environ.update(environ)
-        code = main(list(args))
-    except BaseException:
-        traceback.print_exc()
-    finally:
-        sys.stdout.flush()
-        sys.stderr.flush()
-        os._exit(code)
