@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from itertools import chain
-from threading import Event
 
 import pytest
 
@@ -15,53 +14,55 @@ from kvorum.recipes import AsyncQueue, Queue
 from kvorum.testing import Factory
 from tests.harness.crowd import together, together_async
 from tests.harness.member import Member
+from tests.harness.wait import wait_for
 
 JOBS = [str(number) for number in range(30)]
+STOP = "stop"
 
 
 def test_each_job_is_done_once(store: Member, db: Client, name: str) -> None:
-    """Some come while others are being done."""
-    queue, all_put = Queue(db, name), Event()
+    """Some jobs arrive while the workers wait. A lost wake-up ends in a timeout."""
+    queue = Queue(db, name)
 
     def work(db: Client, _: int) -> list[str]:
         queue = Queue(db, name)
-        done = []
-        while not all_put.is_set() or queue.count():
-            with suppress(TimeoutError), queue.take(timeout=1) as job:
+        done: list[str] = []
+        while STOP not in done:
+            with queue.take(timeout=20) as job:
                 assert job.attempt == 1
                 done.append(job.text)
-        return done
+        return done[:-1]
 
     with ThreadPoolExecutor(1) as pool:
         working = pool.submit(together, store.endpoint, work, range(3))
-        try:
-            assert queue.put_many(JOBS[:10]) == 10
-            for job in JOBS[10:]:
-                queue.put(job)
-        finally:
-            all_put.set()
+        assert queue.put_many(JOBS[:10]) == 10
+        for job in JOBS[10:]:
+            queue.put(job)
+        wait_for(lambda: queue.count() == 0, "empty queue", timeout=15)
+        queue.put_many([STOP] * 3)
         done = working.result()
     assert sorted(chain(*done), key=int) == JOBS
     assert db.count(prefix=f"{name}/") == 0
 
 
 def test_each_job_is_done_once_async(store: Member, name: str) -> None:
-    async def work(db: AsyncClient, number: int) -> list[str]:
+    async def work(db: AsyncClient, number: int) -> None:
         queue = AsyncQueue(db, name)
         if number == 0:
             for job in JOBS:
                 await queue.put(job)
-            all_put.set()
-        done = []
-        while not all_put.is_set() or await queue.count():
-            with suppress(TimeoutError):
-                async with queue.take(timeout=1) as job:
-                    done.append(job.text)
-        return done
+            await asyncio.to_thread(wait_for, lambda: len(done) >= len(JOBS), "last job")
+            await queue.put_many([STOP] * 3)
+            return
+        while True:
+            async with queue.take(timeout=20) as job:
+                if job.text == STOP:
+                    return
+                done.append(job.text)
 
-    all_put = Event()
-    done = together_async(store.endpoint, work, range(3))
-    assert sorted(chain(*done), key=int) == JOBS
+    done: list[str] = []
+    together_async(store.endpoint, work, range(4))
+    assert sorted(done, key=int) == JOBS
 
 
 def test_in_order(store: Member, db: Client, name: str) -> None:
