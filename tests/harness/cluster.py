@@ -74,10 +74,14 @@ def start_cluster(cluster: Sequence[Member], *flags: str) -> list[Member]:
     return list(cluster)
 
 
+def wait_version(member: Member) -> None:
+    """etcd may be healthy seconds before it decides on the cluster's version."""
+    wait_for(lambda: b"not_decided" not in member.http("/version")[1], "cluster version")
+
+
 def add_member(new: Member, cluster: Sequence[Member], *, is_learner: bool = False) -> None:
     """Add a member to the configuration without starting it."""
-    # Nobody can join before the leader has decided on the cluster's version.
-    wait_for(lambda: b"not_decided" not in cluster[0].http("/version")[1], "cluster version")
+    wait_version(cluster[0])  # nobody can join before that
     retry(cluster[0], MEMBER_ADD, "unhealthy", peerURLs=[new.peer_url], isLearner=is_learner)
 
 
@@ -100,7 +104,12 @@ def join(new: Member, cluster: Sequence[Member], *, is_learner: bool = False) ->
 def promote(learner: Member, asked: Member) -> None:
     """Make a learner a voter, as soon as it has caught up."""
     retry(asked, MEMBER_PROMOTE, "in sync with leader", ID=id_of(learner))
-    retry(learner, RANGE, "for learner", "UNAVAILABLE", key=b"x")  # it may apply this later
+    wait_promoted(learner)
+
+
+def wait_promoted(learner: Member) -> None:
+    """A learner may apply its promotion later than the member that confirmed it."""
+    retry(learner, RANGE, "for learner", "UNAVAILABLE", key=b"x")
 
 
 def roles(member: Member) -> dict[str, bool]:

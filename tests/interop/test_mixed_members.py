@@ -11,11 +11,10 @@ import pytest
 
 from kvorum.common.pb import insightpb as pb
 from tests.harness.binaries import Binaries
-from tests.harness.cluster import assert_same_state, call, id_of
+from tests.harness.cluster import assert_same_state, id_of, wait_promoted
 from tests.harness.cluster_ctl import ClusterSide
 from tests.harness.ctl import Run, run
 from tests.harness.member import Member
-from tests.harness.rpc import STATUS
 from tests.harness.wait import wait_for
 
 
@@ -38,10 +37,6 @@ def wait_versions(side: ClusterSide, names: str, cluster: str) -> None:
         return all(v["etcdcluster"] == cluster == v.get("storage", cluster) for v in found)
 
     wait_for(agreed, f"version {cluster}")
-
-
-def wait_promoted(member: Member) -> None:
-    wait_for(lambda: not call(member, STATUS).isLearner, f"promotion of {member.name}")
 
 
 def well(side: ClusterSide, *steps: Run) -> None:

@@ -15,7 +15,7 @@ import pytest
 
 from kvorum.common.bolt.reader import BoltFile
 from tests.harness.binaries import Binaries
-from tests.harness.cluster import leader_of, retry
+from tests.harness.cluster import leader_of, retry, wait_version
 from tests.harness.embedded import op
 from tests.harness.member import Member, MemberFactory
 from tests.harness.rpc import (
@@ -31,7 +31,6 @@ from tests.harness.rpc import (
     TXN,
     Client,
 )
-from tests.harness.wait import wait_for
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 LEASE = 0x5A4AA206751F080E
@@ -52,11 +51,6 @@ def write(client: Client) -> None:
     client.call(COMPACT, revision=300, physical=True)
     client.call(DELETE_RANGE, key=b"k021")
     client.call(PUT, key=b"k011", value=b"again")
-
-
-def wait_version(member: Member) -> None:
-    """etcd may be healthy seconds before it decides on the cluster's version."""
-    wait_for(lambda: b"not_decided" not in member.http("/version")[1], "cluster version")
 
 
 @dataclass

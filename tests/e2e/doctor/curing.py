@@ -107,7 +107,9 @@ class Operator:
         self._done.append(f"{machine}: {re.sub(r'kv1[.][^ ]+', 'TOKEN', line)}")
         command = machine.start(line)
         if STARTS.search(line):
-            wait_for(lambda: command.code is not None or command.output, f"output of `{line}`")
+            wait_for(
+                lambda: command.code is not None or bool(command.output), f"output of `{line}`"
+            )
         else:
             command.wait()
         end = monotonic() + PATIENCE

@@ -398,8 +398,7 @@ def damaged_log(stage: Stage) -> Harm:
     log = LogFile(max(machine.path(stage.cluster.data).rglob("*.wal")), new_random())
     log.flip(log.entries()[-10].end - 16)
     stage.cluster.start(machine)
-    wait_for(machine.processes, "start")
-    wait_for(lambda: not machine.processes(), "member that stops")
+    wait_for(lambda: machine.start("systemctl is-active kvorum").wait().code != 0, "member's exit")
     return Harm([machine, stage.other], f"damaged|{DOWN}", writes=False)
 
 
