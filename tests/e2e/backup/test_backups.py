@@ -244,3 +244,13 @@ def test_encrypted(store: Store, tmp_path: Path) -> None:
     assert len(objects) >= 2
     export = subprocess.run((UTL, "export", store.url, identity), check=True, capture_output=True)
     assert json.loads(export.stdout) == values
+
+
+def test_backups_run_without_the_dashboard(
+    members: MemberFactory, kvorum: Path, tmp_path: Path
+) -> None:
+    """Nothing may query the member here, because that would start its sidecar."""
+    archive = tmp_path / "archive"
+    archive.mkdir()
+    members(kvorum, flags=["--ui=off", f"--backup-to={archive}"]).start()
+    wait_for(lambda: any(archive.rglob("*.zst")), "backup", timeout=30)

@@ -141,7 +141,7 @@ async def _started(config: ServerConfig) -> Member | None:
     member = Member(config)
     # Otherwise, the first visitor would have to wait for the sidecar, and events would be logged
     # late.
-    member.keeps_sidecar = config.ui != "off"
+    member.keeps_sidecar |= config.ui != "off"
     try:
         await member.start()
     except MemberRemoved:
