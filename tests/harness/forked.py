@@ -27,7 +27,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
 from pkgutil import iter_modules
-from typing import IO, Final, NamedTuple, NoReturn
+from typing import IO, Any, Final, NamedTuple, NoReturn
 
 SECONDS: Final = 60.0
 _TOOLS: Final = {"kvorumctl": "kvorum.commands.tools.ctl", "kvorumutl": "kvorum.commands.tools.utl"}
@@ -42,6 +42,7 @@ _LATER: Final = (
     "kvorum.common.net.tls.acceptor",
     "kvorum.member.bootstrap.restart",
     "kvorum.common.bolt.layout",
+    "kvorum.sidecar.__main__",
     "yaml",
 )
 """What a member imports only once it is asked for it."""
@@ -188,10 +189,11 @@ def _adopting() -> Iterator[None]:
 
 def _launch(control: socket.socket) -> None:
     """In the launcher: import, then fork a member for each question."""
-    from kvorum.commands.cli.imports import import_trees
+    from kvorum.common.fast_imports import import_trees
 
     import_trees()
     import kvorum.commands.cli.run
+    import kvorum.commands.cli.server
     import kvorum.commands.up.main  # noqa: F401 - for the forks
 
     _hash_quickly()
@@ -256,10 +258,47 @@ def main_of(program: str) -> Callable[[], int]:
         return lambda: os.execvp(program, sys.argv)
     package = _TOOLS.get(program)
     if package is None:
-        return import_module("kvorum.commands.cli.server").main  # type: ignore[no-any-return]
+        return _run_server
     for module in iter_modules(import_module(package).__path__, f"{package}."):
         import_module(module.name)
     return import_module(f"{package}.main").main  # type: ignore[no-any-return]
+
+
+def _run_server() -> int:
+    from kvorum.commands.cli.server import main
+
+    _fork_sidecar()
+    return main()
+
+
+def _fork_sidecar() -> None:
+    """Fork the member's first sidecar now, before there are threads, and let it wait until the
+    member asks for it. Its imports would cost four times as much as the start of a forked member.
+    Later sidecars, and those of members that are not forked, start as usual."""
+    from kvorum.common import helpers
+    from kvorum.member.server.sidecar.process import MODULE
+    from kvorum.sidecar.__main__ import main
+
+    parent_end, child_end = socket.socketpair()
+    if not (pid := os.fork()):
+        parent_end.close()
+        os.setsid()
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+        if files := socket.recv_fds(child_end, 1, 1)[1]:
+            main(str(files[0]))
+        os._exit(0)
+    child_end.close()
+    real_start = helpers.start
+
+    def start(module: str, *arguments: str, **options: Any) -> Any:
+        if module != MODULE:
+            return real_start(module, *arguments, **options)
+        helpers.start = real_start
+        with parent_end:
+            socket.send_fds(parent_end, [b"\0"], options["pass_fds"])
+        return Forked(pid, [module])
+
+    helpers.start = start
 
 
 def _run_code() -> int:

@@ -150,7 +150,7 @@ def start(module: str, *arguments: str, **options: Any) -> subprocess.Popen[byte
     # `Popen` waits until a pipe is closed, which a child that is forked meanwhile would keep open.
     with NO_FORK:
         process = subprocess.Popen(
-            [sys.executable, "-m", module, *arguments],
+            [sys.executable, "-m", "kvorum.common.fast_imports", module, *arguments],
             # A new session keeps a Ctrl-C in the terminal from reaching it. The sidecar's helpers
             # stay in the sidecar's session, because that is what has the low priority.
             **({"process_group": 0} if os.nice(0) > 0 else {"start_new_session": True}),

@@ -21,7 +21,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final, NoReturn
 
-from kvorum.commands.cli.imports import import_trees, without_collector
+from kvorum.common.fast_imports import import_trees, without_collector
 
 LOOK_SECONDS: Final = 1.0
 """Seconds between checks whether the tests' process still exists. Usually, its end closes the

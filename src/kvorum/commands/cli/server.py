@@ -41,7 +41,7 @@ def main(argv: list[str] | None = None) -> int:
         from kvorum.commands.cli.service import main as service
 
         return service(args[1:])
-    from kvorum.commands.cli.imports import without_collector
+    from kvorum.common.fast_imports import without_collector
     from kvorum.common.masking import hide_from_process_list
 
     hide_from_process_list(args)  # do this before the slow part of the start

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, NoReturn
 
 from kvorum import compiled
 from kvorum.commands.cli import process
-from kvorum.commands.cli.imports import import_trees, without_collector
 from kvorum.commands.up.home import home_with
 from kvorum.common import failpoint, log
 from kvorum.common.buildinfo import version_text
@@ -17,6 +16,7 @@ from kvorum.common.config import ConfigError, FlagError, Resolved, ServerConfig,
 from kvorum.common.config.args import CommandLine
 from kvorum.common.config.logs import configure_log
 from kvorum.common.config.report import start_fields
+from kvorum.common.fast_imports import import_trees, without_collector
 from kvorum.common.masking import masked_arguments
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from kvorum.common.pb import etcdserverpb as pb
 PROGRAM = """
 import sys
 
-from kvorum.commands.cli.imports import import_trees
+from kvorum.common.fast_imports import import_trees
 
 import_trees()
 

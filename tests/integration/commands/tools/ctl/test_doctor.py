@@ -80,8 +80,7 @@ def test_a_sidecar_that_hangs_is_not_an_outage(members: MemberFactory) -> None:
     assert ctl([member.endpoint], "events", "--command-timeout=60s")[1] == 0
     pid = member.process.pid
     for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
-        if b"kvorum.sidecar" in Path(f"/proc/{child}/cmdline").read_bytes():
-            os.kill(int(child), signal.SIGSTOP)
+        os.kill(int(child), signal.SIGSTOP)
     lines, code = ctl([member.endpoint], "doctor", "--command-timeout=2s")
     assert lines[0].startswith("ok       Writes work")
     assert any("Some checks were skipped" in line for line in lines)

@@ -3,7 +3,10 @@
 BTrees creates 21 families of trees, each also in Python, and registers them with zope.interface.
 This took a fifth of a start, although Kvorum only needs three types that are written in C.
 `import_trees` imports only these, and replaces the surrounding packages with empty ones. This is
-only done in the process of ``kvorum``, where no other code needs the rest.
+only done in Kvorum's own processes, where no other code needs the rest.
+
+``python -m kvorum.common.fast_imports MODULE ARGUMENTS`` does this, and then runs the module. The
+module cannot do it itself, because Python imports its packages first.
 """
 
 from __future__ import annotations
@@ -74,3 +77,10 @@ def _add_bare(name: str) -> None:
     package = ModuleType(name)
     package.__path__ = spec.submodule_search_locations
     sys.modules[name] = package
+
+
+if __name__ == "__main__":
+    from runpy import run_module
+
+    import_trees()
+    run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
