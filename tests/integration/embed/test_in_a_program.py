@@ -8,7 +8,6 @@ import os
 import shutil
 import subprocess
 import sys
-from importlib.util import find_spec
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, Final
@@ -217,8 +216,6 @@ with embed.run(**settings) as member, Client(member.client_url) as db:
     ids=["gevent", "eventlet"],
 )
 def test_green_threads_are_refused(tmp_path: Path, library: str, patch: str) -> None:
-    if find_spec(library) is None:
-        pytest.skip(f"{library} is not installed")
     program = """
 try:
     embed.start(**settings)
