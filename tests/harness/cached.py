@@ -7,6 +7,7 @@ import hashlib
 import os
 import subprocess
 import sys
+import venv
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -49,17 +50,21 @@ def environment(requirements: Path) -> tuple[Path | None, str]:
 
 
 def _install(requirements: Path, folder: Path) -> str:
-    pip = [folder / "bin" / "python", "-m", "pip", "install", "--quiet", "--no-deps"]
-    for command in (
-        [sys.executable, "-m", "venv", folder],
-        [*pip, "--disable-pip-version-check", "--requirement", requirements],
-    ):
+    venv.create(folder, symlinks=True)
+    target = f"--python={folder / 'bin' / 'python'}"
+    install = ["install", "--quiet", "--no-deps", f"--requirement={requirements}"]
+    # uv is much faster than pip, but does not read pip's settings, such as a private registry.
+    for installer in (["uv", "pip", *install, target], ["pip", target, *install]):
         try:
             done = subprocess.run(
-                command, capture_output=True, text=True, timeout=INSTALL_SECONDS, check=False
+                [sys.executable, "-m", *installer],
+                capture_output=True,
+                text=True,
+                timeout=INSTALL_SECONDS,
+                check=False,
             )
         except subprocess.TimeoutExpired:
-            return f"{requirements.name}: to install it took more than {INSTALL_SECONDS:g} s"
-        if done.returncode != 0:
-            return f"{requirements.name} cannot be installed: {done.stderr.strip()[-500:]}"
-    return ""
+            return f"installing {requirements.name} took more than {INSTALL_SECONDS:g} s"
+        if done.returncode == 0:
+            return ""
+    return f"{requirements.name} cannot be installed: {done.stderr.strip()[-500:]}"

@@ -65,7 +65,8 @@ def tools37() -> tuple[Binaries | None, str]:
 
 def _build(go: str, package: str, program: Path) -> str:
     half = program.with_suffix(".new")
-    command = [go, "build", "-trimpath", "-o", str(half), package]
+    no_debug_info = ["-gcflags=all=-dwarf=false", "-ldflags=-w"]  # builds faster
+    command = [go, "build", "-trimpath", *no_debug_info, "-o", str(half), package]
     try:
         done = subprocess.run(
             command, cwd=SOURCE, capture_output=True, text=True, timeout=BUILD_SECONDS, check=False

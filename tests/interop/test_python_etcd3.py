@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import subprocess
+import sys
 import tarfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -72,7 +73,8 @@ def unpack_suite(python: Path, folder: Path) -> None:
     with alone_in(cache):
         if not sdist.exists():
             options = ["--quiet", "--no-deps", "--no-binary=etcd3", "--no-build-isolation"]
-            download = [python, "-m", "pip", "download", *options, RELEASE.replace("-", "==")]
+            pip = [sys.executable, "-m", "pip", f"--python={python}"]
+            download = [*pip, "download", *options, RELEASE.replace("-", "==")]
             subprocess.run(download, cwd=cache, check=True)
     assert hashlib.sha256(sdist.read_bytes()).hexdigest() == SHA256
     with tarfile.open(sdist) as archive:

@@ -102,28 +102,6 @@ def wait_for_alarm(member: Member) -> None:
     wait_for(has_alarm, "the alarm", every=0.2)
 
 
-@pytest.fixture(scope="module")
-def scrubbing(module_members: MemberFactory, kvorum: Path) -> list[Member]:
-    """Three members that scrub often, and have rows in their tables."""
-    three = [module_members(kvorum, name=f"m{number}") for number in range(3)]
-    filled_cluster(three, "--self-check-interval=3s")
-    call(three[0], USER_ADD, name="user", password="password")
-    call(three[0], ROLE_ADD, name="role")
-    call(three[0], LEASE_GRANT, ID=5, TTL=3600)
-    return three
-
-
-@pytest.mark.parametrize("table", EDITS)
-def test_a_member_with_a_changed_table_is_repaired(scrubbing: list[Member], table: str) -> None:
-    victim = scrubbing[2]
-    agree(scrubbing)
-    change(victim, EDITS[table])
-    wait_until_outvoted(victim)
-    wait_for(lambda: "replaced the damaged database" in victim.log_text(), "the repair")
-    agree(scrubbing)
-    assert ("replaced", victim.name) in findings(scrubbing)
-
-
 def test_a_member_that_skips_a_write_stops_within_ten_seconds(three: list[Member]) -> None:
     victim = three[2]
     agree(three)
@@ -283,3 +261,28 @@ def test_a_copy_of_wrong_data_does_not_outvote_the_right_data(three: list[Member
     right.spawn()
     wait_for_alarm(copy)
     assert not list(right.snap_dir().glob("*.damaged"))
+
+
+@pytest.fixture(scope="module")
+def scrubbing(module_members: MemberFactory, kvorum: Path) -> list[Member]:
+    """Three members that scrub often, and have rows in their tables.
+
+    They use a third of a core until this module ends, so their test comes last.
+    """
+    three = [module_members(kvorum, name=f"m{number}") for number in range(3)]
+    filled_cluster(three, "--self-check-interval=3s")
+    call(three[0], USER_ADD, name="user", password="password")
+    call(three[0], ROLE_ADD, name="role")
+    call(three[0], LEASE_GRANT, ID=5, TTL=3600)
+    return three
+
+
+@pytest.mark.parametrize("table", EDITS)
+def test_a_member_with_a_changed_table_is_repaired(scrubbing: list[Member], table: str) -> None:
+    victim = scrubbing[2]
+    agree(scrubbing)
+    change(victim, EDITS[table])
+    wait_until_outvoted(victim)
+    wait_for(lambda: "replaced the damaged database" in victim.log_text(), "the repair")
+    agree(scrubbing)
+    assert ("replaced", victim.name) in findings(scrubbing)

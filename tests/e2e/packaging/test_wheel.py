@@ -34,6 +34,7 @@ def test_the_hot_modules_are_compiled_in_a_wheel(tmp_path: Path) -> None:
         copy(ROOT / "server" / name, project)
     (project / "setup.py").write_text(with_hot((ROOT / "server" / "setup.py").read_text(), HOT))
     environment = os.environ | {"KVORUM_COMPILE": "1", "KVORUM_PLAIN": ""}
+    environment["PIP_COMPILE"] = "0"  # bytecode for all of mypy would take longer than the build
     environment.pop("PYTHONPATH", None)
     made = subprocess.run(
         [sys.executable, "-m", "pip", "wheel", "--no-deps", f"--wheel-dir={tmp_path}", project],
