@@ -19,11 +19,12 @@ setup: $(VENV)/.compiled ## Install all tools, and compile the performance-criti
 
 test: $(VENV)/.ready ## Run the quick tests, which need only Python (ARGS=)
 	$(PYTEST) $(ARGS)
-test-all: test test-compiled test-patched test-portable test-gevent ## Run all tests that CI runs
+test-all: test test-compiled ## Run all tests that CI runs
+	@$(MAKE) --jobs=2 --output-sync --no-print-directory test-gevent test-patched test-portable
 test-compiled: setup etcd37 ## Run quick and slow tests with the compiled modules
 	$(PYTEST_COMPILED) tests
-test-patched: etcd37 ## Run the tests that patch those modules, so that they need the sources
-	$(PYTEST) tests -m interpreted_only
+test-patched: etcd37 ## Run the slow tests that patch those modules, so that they need the sources
+	$(PYTEST) tests -m "interpreted_only and not quick"
 test-portable: $(VENV)/.ready ## Test the client with Linux and the server's packages hidden from it
 	KVORUM_PORTABLE=1 $(PYTEST) -m "not (etcd or slow)" $(CLIENT_TESTS)
 test-gevent: $(VENV)/.ready ## Test the client under gevent (GEVENT_TESTS=, and TLS= to disable TLS)

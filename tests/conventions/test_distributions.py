@@ -96,12 +96,14 @@ def test_a_command_says_how_to_install_the_server(site: Path, command: str) -> N
     assert output == f"This command needs the Kvorum server, which is not installed. {HOW}\n"
 
 
+@pytest.mark.slow
 def test_embed_says_so_only_when_it_is_used(site: Path) -> None:
     output = run(site, "-c", "from kvorum import *; Client; print('imported'); embed.run")
     assert output.startswith("imported\n")
     assert output.endswith(f"embed.run needs the Kvorum server, which is not installed. {HOW}\n")
 
 
+@pytest.mark.slow
 def test_only_tests_that_use_a_fixture_fail(site: Path) -> None:
     (site / "test_it.py").write_text("def test_with(kvorum): pass\ndef test_without(): pass\n")
     output = run(site, "-m", "pytest", "-p", "kvorum.testing.plugin", "test_it.py")
@@ -109,6 +111,7 @@ def test_only_tests_that_use_a_fixture_fail(site: Path) -> None:
     assert "1 passed, 1 error" in output
 
 
+@pytest.mark.slow
 def test_a_server_of_another_version_is_not_used(site: Path) -> None:
     (site / "kvorum" / "_server.txt").write_text("0.9.0")
     (site / "kvorum" / "common" / "keyranges.so").write_text("compiled from other sources")

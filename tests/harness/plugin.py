@@ -120,9 +120,8 @@ def refreeze() -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Mark tests by their fixtures. Without paths or ``-m``, select only the quick ones."""
-    excluded = set() if os.environ["KVORUM_PLAIN"] else {"interpreted_only"}
-    if not (config.option.file_or_dir or config.option.markexpr):
-        excluded |= NOT_QUICK
+    only_quick = not (config.option.file_or_dir or config.option.markexpr)
+    quick_paths = tuple(config.getini("testpaths"))
     selected: list[pytest.Item] = []
     deselected: list[pytest.Item] = []
     for item in items:
@@ -130,7 +129,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(FIXTURE_MARKERS[fixture])
         if item.get_closest_marker("long") and not config.getoption("long"):
             item.add_marker(pytest.mark.skip(reason="needs --long"))
-        is_excluded = any(mark.name in excluded for mark in item.iter_markers())
+        marks = {mark.name for mark in item.iter_markers()}
+        is_quick = item.nodeid.startswith(quick_paths) and not marks & NOT_QUICK
+        if is_quick:
+            item.add_marker("quick")
+        lacks_sources = "interpreted_only" in marks and not os.environ["KVORUM_PLAIN"]
+        is_excluded = lacks_sources or (only_quick and not is_quick)
         (deselected if is_excluded else selected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected

@@ -205,6 +205,7 @@ async def test_a_restart_forgets_tokens_and_nothing_else(tmp_path: Path) -> None
         await client.another(again.token).call(RANGE, key=b"k")
 
 
+@pytest.mark.slow
 @story
 async def test_an_unused_token_expires_and_a_used_one_does_not(tmp_path: Path) -> None:
     async with checking_users(tmp_path, auth_token_ttl=2) as site:

@@ -85,6 +85,7 @@ def cluster(shared_machines: Machines) -> Cluster:
 # --- tokens -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_used_token_opens_nothing(cluster: Cluster) -> None:
     assert cluster.used.user not in cluster.users()
     with (
@@ -224,6 +225,7 @@ def test_a_false_answer_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     assert ask(client, cluster.token, cluster.private_key, "n1", say=print) == papers[-1]
 
 
+@pytest.mark.slow
 def test_leftovers_of_earlier_versions(machines: Machines) -> None:
     """Their tokens could read the cluster's secrets for an hour. They go at the next start."""
     first = machines("n1")
@@ -281,6 +283,7 @@ def test_keys_do_not_say_who_is_removed(cluster: Cluster) -> None:
 # --- after a theft ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_page_says_how_to_replace_the_secrets(machines: Machines) -> None:
     first, second = machines("n1"), machines("n2")
     first.up()

@@ -184,6 +184,7 @@ asyncio.run(main())
     assert output_of(PREAMBLE + program, tmp_path) == "[]\n"
 
 
+@pytest.mark.slow
 def test_a_child_leaves_the_block_or_runs_its_own_member(tmp_path: Path) -> None:
     program = """
 socket.setdefaulttimeout(60)

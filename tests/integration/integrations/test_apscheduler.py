@@ -361,6 +361,7 @@ def test_single_functions_can_be_allowed(fleet: Fleet) -> None:
 # --- failures -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_runs_of_an_isolated_scheduler(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Session, "_meet", lambda *_: ())  # or it would bypass the broken route
     with RoughWay(int(fleet.endpoint.rpartition(":")[2]), 0) as way:
@@ -416,6 +417,7 @@ def test_a_run_that_the_executor_loses_is_repeated(fleet: Fleet) -> None:
 @pytest.mark.parametrize(
     ("repeated", "is_own_error", "calls"), [([], False, 2), (["*"], False, 4), (["*"], True, 2)]
 )
+@pytest.mark.slow
 def test_a_cancelled_run_has_not_finished(
     fleet: Fleet, repeated: list[str], is_own_error: bool, calls: int
 ) -> None:
@@ -454,6 +456,7 @@ def test_a_scheduler_whose_workers_hang_claims_nothing(fleet: Fleet) -> None:
     wait_for(lambda: CALLS == ["hangs", "waits"], "a run on the other scheduler")
 
 
+@pytest.mark.slow
 def test_an_outage(
     fleets: Callable[[str], Fleet], kvorum_factory: Factory, caplog: pytest.LogCaptureFixture
 ) -> None:

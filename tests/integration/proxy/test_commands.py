@@ -78,6 +78,7 @@ async def client_urls(proxy: Member) -> list[str]:
         return sorted(url for one in (await caller("MemberList")).members for url in one.clientURLs)
 
 
+@pytest.mark.slow
 @story
 async def test_member_lists(members: MemberFactory, member: Member, proxy: Member) -> None:
     assert await client_urls(proxy) == ["127.0.0.1:23790"]
@@ -121,6 +122,7 @@ def is_connected(port: int) -> bool:
     return f":{port:04X} 01 " in Path("/proc/net/tcp").read_text()
 
 
+@pytest.mark.slow
 @story
 async def test_tls_on_both_sides(members: MemberFactory, tmp_path: Path) -> None:
     inner, outer = Authority(tmp_path / "inner"), Authority(tmp_path / "outer")

@@ -96,6 +96,7 @@ class Load:
         )
     ],
 )
+@pytest.mark.slow
 @story
 async def test_the_member_in_use_fails(
     members: MemberFactory, pytestconfig: pytest.Config, *, command: str, role: str, failure: str
@@ -130,6 +131,7 @@ async def in_use(cluster: list[Member]) -> Member:
     return used
 
 
+@pytest.mark.slow
 @story
 async def test_a_lease_is_renewed_before_probes_notice_a_hung_member(
     members: MemberFactory,
@@ -148,6 +150,7 @@ async def test_a_lease_is_renewed_before_probes_notice_a_hung_member(
         used.kill()
 
 
+@pytest.mark.slow
 @story
 async def test_a_watch_is_created_while_the_member_fails(members: MemberFactory) -> None:
     cluster = three(members)

@@ -167,6 +167,7 @@ async def test_priorities_and_weights(members: MemberFactory) -> None:
         assert await reached(gateway, 2) == {spare: 2}
 
 
+@pytest.mark.slow
 @story
 async def test_srv_records_are_verified_with_tls(members: MemberFactory, tmp_path: Path) -> None:
     """CVE-2020-15136. Only a member with a trusted certificate for the domain is used."""

@@ -41,6 +41,7 @@ async def test_more_watches_than_a_connection_has_streams(members: MemberFactory
             assert await stream.revisions(written) == [written]
 
 
+@pytest.mark.slow
 @story
 async def test_a_canceled_lock_is_released_at_once(members: MemberFactory) -> None:
     """Even while the proxy ends more watches than a connection may reset."""
@@ -80,6 +81,7 @@ async def test_a_stranger_does_not_block_logins(members: MemberFactory) -> None:
     assert "member failed" not in proxy.log_text()
 
 
+@pytest.mark.slow
 @story
 async def test_expensive_writes_do_not_delay_other_calls(members: MemberFactory) -> None:
     """The member reads one of them at a time from their connection."""
@@ -97,6 +99,7 @@ async def test_expensive_writes_do_not_delay_other_calls(members: MemberFactory)
         await asyncio.gather(*txns)
 
 
+@pytest.mark.slow
 @story
 async def test_writes_that_read_large_values_do_not_delay_other_calls(
     members: MemberFactory,

@@ -29,6 +29,7 @@ NO_PUTS, DELETED = 0, 1
 
 
 @pytest.mark.parametrize("shared", [False, True], ids=["many connections", "one stream"])
+@pytest.mark.slow
 @story
 async def test_identical_watches_cost_the_cluster_one(
     member: Member, proxy: Member, pytestconfig: pytest.Config, shared: bool
@@ -211,6 +212,7 @@ async def test_each_watcher_needs_permission(members: MemberFactory) -> None:
             await watchers(member, 1)
 
 
+@pytest.mark.slow
 @story
 async def test_a_token_that_has_expired_when_the_feed_reconnects(members: MemberFactory) -> None:
     """The call ends with a status after which clients log in again and resume."""
@@ -281,6 +283,7 @@ async def test_leaving_with_many_watches_does_not_disturb_others(members: Member
         assert calls(member, "Watch") == before, "the remaining feed had to reconnect"
 
 
+@pytest.mark.slow
 @story
 async def test_leaving_with_many_other_calls_does_not_disturb_others(
     member: Member, proxy: Member

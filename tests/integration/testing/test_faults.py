@@ -131,6 +131,7 @@ def test_the_leader_is_killed(kvorum_cluster: Cluster) -> None:
     assert get(old, stale=True) == "2"
 
 
+@pytest.mark.slow
 def test_the_leader_is_isolated(kvorum_cluster: Cluster) -> None:
     old = kvorum_cluster.leader()
     put(old, "1")
@@ -181,6 +182,7 @@ def test_a_follower_has_no_room(kvorum_cluster: Cluster) -> None:
     assert get(follower, stale=True) == "1"
 
 
+@pytest.mark.slow
 def test_without_a_majority(kvorum_cluster: Cluster) -> None:
     first, second, third = kvorum_cluster.members
     put(first, "1")

@@ -52,6 +52,7 @@ def test_there_is_something_to_see(reports: list[Report]) -> None:
         assert words[word], f"no {word} in any trace"
 
 
+@pytest.mark.slow
 def test_a_seed_is_the_same_every_time_and_everywhere(reports: list[Report]) -> None:
     """Also in another process, in which objects have other hashes and addresses."""
     script = f"from sim.run import run; print(run({SEEDS[0]}).fingerprint)"

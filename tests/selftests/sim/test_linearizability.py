@@ -446,6 +446,7 @@ SPOILERS = [
 @pytest.mark.parametrize("spoil", SPOILERS, ids=lambda spoil: spoil.__name__)
 @settings(max_examples=25)
 @given(seed=st.integers(0, 1_000_000))
+@pytest.mark.slow
 def test_a_spoilt_history_is_found(spoil, seed: int) -> None:  # type: ignore[no-untyped-def]
     author = Author(seed)
     spoilt = spoil(random.Random(seed), author.write(60))

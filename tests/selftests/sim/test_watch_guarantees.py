@@ -200,6 +200,7 @@ SPOILERS = [
 @pytest.mark.parametrize("spoil", SPOILERS, ids=lambda spoil: spoil.__name__)
 @settings(max_examples=40)
 @given(seed=st.integers(0, 1_000_000))
+@pytest.mark.slow
 def test_a_spoilt_watch_is_found(spoil, seed: int) -> None:  # type: ignore[no-untyped-def]
     watch, writes, last = good(seed)
     if len(_with_events(watch)) < 3:

@@ -80,6 +80,7 @@ async def test_a_branch_that_is_not_taken_is_not_prepared(tmp_path: Path) -> Non
         prepare.assert_not_called()
 
 
+@pytest.mark.slow
 @story
 async def test_repeated_deletes_wait_only_while_others_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

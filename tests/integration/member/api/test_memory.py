@@ -78,6 +78,7 @@ def test_the_largest_request_must_fit(tmp_path: Path) -> None:
     assert config_of(tmp_path, max_request_bytes=10 << 20).memory_budget == 672 << 20
 
 
+@pytest.mark.slow
 @story
 async def test_a_response_can_be_larger_than_the_budget(tmp_path: Path) -> None:
     """It shows one revision, although the keys are deleted and compacted while it is sent."""
@@ -128,6 +129,7 @@ async def test_clients_that_do_not_read_leave_room_for_others(tmp_path: Path) ->
     ],
     ids=["txn", "put"],
 )
+@pytest.mark.slow
 @story
 async def test_responses_to_writes_wait_for_room(
     tmp_path: Path, rpc: Rpc[Any], fields: dict[str, Any]
@@ -161,6 +163,7 @@ async def test_what_cannot_be_sent_in_parts_is_refused_with_advice(tmp_path: Pat
         assert errors.ResponseExceedsBudget.message in response
 
 
+@pytest.mark.slow
 @story
 async def test_a_value_reaches_more_watchers_and_observers_than_fit(tmp_path: Path) -> None:
     observe, leader = "/v3electionpb.Election/Observe", v3electionpb.LeaderResponse

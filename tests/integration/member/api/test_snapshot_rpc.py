@@ -87,6 +87,7 @@ async def hash_in(snapshot: Path, folder: Path) -> tuple[int, int]:
         backend.close()
 
 
+@pytest.mark.slow
 @story
 async def test_while_thousands_of_keys_are_written(tmp_path: Path) -> None:
     """What is saved is the state at one revision: it has the hash that the member has there."""
@@ -155,6 +156,7 @@ async def test_a_client_that_stalls_is_given_up(tmp_path: Path) -> None:
             )
 
 
+@pytest.mark.slow
 @story
 async def test_several_at_once_but_not_many(tmp_path: Path) -> None:
     with pytest.MonkeyPatch.context() as patch:
@@ -182,6 +184,7 @@ async def ask_for_one_too_many(folder: Path) -> None:
             await other.close()
 
 
+@pytest.mark.slow
 @story
 async def test_who_takes_least_leaves_when_another_asks(tmp_path: Path) -> None:
     with pytest.MonkeyPatch.context() as patch:

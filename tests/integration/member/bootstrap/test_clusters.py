@@ -54,6 +54,7 @@ def read(member: Member, key: str) -> bytes:
     return bytes(retry(member, RANGE, "UNAVAILABLE", key=key.encode()).kvs[0].value)
 
 
+@pytest.mark.slow
 def test_three_begin_and_begin_again(new: NewMember, kvorum: Path) -> None:
     """After all were killed they find each other again, whatever the flags say by then."""
     three = start_cluster([new(name, kvorum) for name in "abc"])
@@ -174,6 +175,7 @@ def test_one_is_left_of_three(new: NewMember, etcd: Path, kvorum: Path, left_by_
     assert assert_same_state([last, fresh]) == revision + 10
 
 
+@pytest.mark.slow
 def test_discovery(new: NewMember, kvorum: Path) -> None:
     """A Kvorum member is the discovery service of others."""
     service = new("service", kvorum).start()

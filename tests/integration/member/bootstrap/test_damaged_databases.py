@@ -58,6 +58,7 @@ def test_a_record_that_makes_no_sense(member: Member) -> None:
     recovers(member)
 
 
+@pytest.mark.slow
 def test_pages_that_are_no_more(member: Member) -> None:
     """LMDB would end the process if it met them."""
     content = bytearray(member.database().read_bytes())

@@ -61,6 +61,7 @@ async def test_leases_are_kept_from_any_member(tmp_path: Path) -> None:
             ).TTL == -1
 
 
+@pytest.mark.slow
 @story
 async def test_a_lease_outlives_its_leader_and_then_ends(tmp_path: Path) -> None:
     """The next leader gives it its whole time again, and an election time-out on top."""
@@ -85,6 +86,7 @@ async def test_a_lease_outlives_its_leader_and_then_ends(tmp_path: Path) -> None
         assert [node.peek("k") for node in rest] == [None, None]
 
 
+@pytest.mark.slow
 @story
 async def test_who_was_replaced_ends_no_leases(tmp_path: Path) -> None:
     """It saw nobody renew it; but the others had another leader by then."""

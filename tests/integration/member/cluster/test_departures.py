@@ -6,6 +6,8 @@ import asyncio
 import errno
 from pathlib import Path
 
+import pytest
+
 from kvorum.common.net.urls import strings
 from kvorum.member.ipc.lastwords import MAX_WORDS, PATH, LastWords, decode_words
 from kvorum.member.peer.handshake import CLUSTER_ID
@@ -14,6 +16,7 @@ from tests.harness.embedded import story
 from tests.harness.trio import trio
 
 
+@pytest.mark.slow
 @story
 async def test_a_failed_leader_is_replaced_in_the_next_term_without_a_timeout(
     tmp_path: Path,

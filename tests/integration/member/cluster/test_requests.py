@@ -84,6 +84,7 @@ async def test_requests_wait_for_a_leader(tmp_path: Path) -> None:
         assert await reading is None
 
 
+@pytest.mark.slow
 @story
 async def test_without_a_quorum_requests_run_out_of_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -236,6 +236,7 @@ async def test_what_cannot_be_asked_is_refused(
             await http.request("GET", url, path, headers=headers, timeout=1.0)
 
 
+@pytest.mark.slow
 @story
 async def test_https_and_a_server_without() -> None:
     async with raw_server(OK) as site, client() as http:

@@ -295,6 +295,7 @@ async def test_a_peer_that_moves_is_found_at_its_new_urls(tmp_path: Path) -> Non
         assert "updated remote peer" in one.log.texts()
 
 
+@pytest.mark.slow
 @story
 async def test_dials_are_limited(tmp_path: Path) -> None:
     dials = 0

@@ -137,6 +137,7 @@ ELSEWHERE = {
 
 @story
 @pytest.mark.interpreted_only
+@pytest.mark.slow
 async def test_every_failpoint_is_passed_and_none_stops_the_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -192,6 +193,7 @@ async def test_every_failpoint_is_passed_and_none_stops_the_loop(
         "beforeApplyOneEntryNormal",
     ],
 )
+@pytest.mark.slow
 async def test_a_sleep_delays_what_it_names_and_nobody_else(tmp_path: Path, name: str) -> None:
     async with serving(tmp_path) as (_, client):
         await client.put(b"k", b"old")

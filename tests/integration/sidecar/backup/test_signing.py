@@ -155,6 +155,7 @@ def _other_last_character(name: str) -> str:
         _copies(lambda name: name.replace("/full/", "/tests/")),
     ],
 )
+@pytest.mark.slow
 def test_who_may_add_objects_changes_nothing(scene: Scene, attack: Callable[[Scene], None]) -> None:
     asked = ((), ("--at=33",), ("--signed-by", scene.key.public))
     before = [scene.export(*words)[0] for words in asked]

@@ -173,6 +173,7 @@ async def test_the_newest_backup_is_read_back(
     assert threading.main_thread() not in threads
 
 
+@pytest.mark.slow
 @story
 async def test_a_damaged_backup_is_named_and_another_one_follows(tmp_path: Path) -> None:
     config, kept, writer = settings(tmp_path), Kept(tmp_path), Writer()
@@ -197,6 +198,7 @@ async def test_a_damaged_backup_is_named_and_another_one_follows(tmp_path: Path)
     await check(kept, writer, writer.last)
 
 
+@pytest.mark.slow
 @story
 async def test_a_wish_is_not_answered_by_an_earlier_failure(tmp_path: Path) -> None:
     async with member_on(settings(tmp_path)) as (member, client):
@@ -212,6 +214,7 @@ async def test_a_wish_is_not_answered_by_an_earlier_failure(tmp_path: Path) -> N
             assert await asyncio.to_thread(run_command, call) == 0
 
 
+@pytest.mark.slow
 @story
 async def test_an_archive_that_somebody_has_emptied(tmp_path: Path) -> None:
     """It is told at once, and not by the next daily test; and soon there is a backup again."""

@@ -64,6 +64,7 @@ def test_a_member_that_is_killed_and_comes_back(kvorum_cluster: Cluster) -> None
     assert diagnosis(left).facts[pb.Fact.WRITES].severity == pb.SOUND
 
 
+@pytest.mark.slow
 def test_the_odd_disk(kvorum_cluster: Cluster) -> None:
     slow = kvorum_cluster.members[1]
     slow.slow_disk(0.25)
@@ -91,6 +92,7 @@ def test_a_full_database(kvorum_factory: Factory) -> None:
         wait_for(is_full, "advice on what to do with a full database")
 
 
+@pytest.mark.slow
 @story
 async def test_a_flood(tmp_path: Path) -> None:
     """Somebody who has asked once a second for an hour does so as fast as he can."""

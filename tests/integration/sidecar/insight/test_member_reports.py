@@ -46,6 +46,7 @@ def test_one_speaks_only_for_itself(kvorum_cluster: Cluster) -> None:
     assert [report.name for report in found.members] == [asked.name]
 
 
+@pytest.mark.slow
 def test_without_a_quorum_the_last_one_says_who_is_silent_and_why(kvorum_cluster: Cluster) -> None:
     left, killed, paused = kvorum_cluster.members
     before = reports(left)[killed.name].last_heard
@@ -60,6 +61,7 @@ def test_without_a_quorum_the_last_one_says_who_is_silent_and_why(kvorum_cluster
     wait_for(lambda: reports(left)[left.name].state == STATES.CANDIDATE, "lost leader")
 
 
+@pytest.mark.slow
 def test_a_slow_disk(kvorum_cluster: Cluster) -> None:
     slow = kvorum_cluster.members[2]
     slow.slow_disk(0.2)

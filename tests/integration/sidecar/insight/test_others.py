@@ -88,6 +88,7 @@ async def test_a_clock_is_compared_with_that_of_whoever_asks(tmp_path: Path) -> 
         assert 90 <= found.members[0].clock_offset < 95
 
 
+@pytest.mark.slow
 @story
 async def test_what_a_first_url_loses_is_no_difference_of_clocks() -> None:
     async def fail_late(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

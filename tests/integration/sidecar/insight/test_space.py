@@ -54,6 +54,7 @@ async def test_prefixes_have_their_live_bytes_and_their_history(tmp_path: Path) 
         assert rows[b"/app/sessions/"].history > 60_000
 
 
+@pytest.mark.slow
 @story
 async def test_the_member_that_has_watched_longest_speaks_for_all(tmp_path: Path) -> None:
     del tmp_path

@@ -14,6 +14,7 @@ from kvorum.member.lease.lessor import CheckpointFirst, LeaseExpired, Lessor, Le
 from kvorum.member.lease.records import decode_record
 from tests.harness.leases import checkpoint, grant
 from tests.harness.parts import flat
+from tests.harness.seeds import for_seeds
 
 MIN_TTL = 3
 RETRY = 7.0
@@ -175,7 +176,7 @@ STEPS = {
 }
 
 
-@pytest.mark.parametrize("seed", range(10))
+@for_seeds(10)
 def test_agrees_with_a_plain_model(seed: int) -> None:
     rng = random.Random(seed)
     twins = Twins(rng)

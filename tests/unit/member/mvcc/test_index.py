@@ -18,6 +18,7 @@ from kvorum.member.mvcc.revision import before, is_tombstone, rev_key, tombstone
 from kvorum.member.mvcc.store import Store
 from tests.harness.compacting import carry_out, forget_now
 from tests.harness.leases import Attached
+from tests.harness.seeds import for_seeds
 
 NO_LEASE: Final = LeaseID(0)
 LONG: Final = b"long" * 130
@@ -155,7 +156,7 @@ class Desk:
 
 
 @pytest.mark.interpreted_only
-@pytest.mark.parametrize("seed", range(6))
+@for_seeds(6)
 def test_the_index_says_what_was_written(tmp_path: Path, seed: int) -> None:
     desk = Desk(tmp_path, seed)
     steps: list[Callable[[], None]] = [desk.change] * 12 + [desk.write, desk.start, desk.compact]
@@ -166,7 +167,7 @@ def test_the_index_says_what_was_written(tmp_path: Path, seed: int) -> None:
 
 
 @pytest.mark.interpreted_only
-@pytest.mark.parametrize("seed", range(6))
+@for_seeds(6)
 def test_a_prepared_delete_sees_all_later_changes(tmp_path: Path, seed: int) -> None:
     desk = Desk(tmp_path, seed)
     store, rng = desk.store, desk.rng

@@ -24,6 +24,7 @@ from kvorum.member.mvcc.store import Store
 from kvorum.member.mvcc.writer import IndexWriter
 from tests.harness.compacting import carried_out, carry_out
 from tests.harness.leases import Attached
+from tests.harness.seeds import for_seeds
 
 NO_LEASE: Final = LeaseID(0)
 ALL: Final = (b"\x00", b"\x00")
@@ -300,7 +301,7 @@ def test_a_record_that_is_gone_is_noticed(folder: Path) -> None:
 
 
 @pytest.mark.interpreted_only
-@pytest.mark.parametrize("seed", range(12))
+@for_seeds(12)
 def test_dying_at_any_point(tmp_path: Path, seed: int) -> None:
     """In the middle of writes to either file, and between them."""
     rng = random.Random(seed)
@@ -392,6 +393,7 @@ def test_another_process_writes_the_index(
     compare_with_a_new_index(store)
 
 
+@pytest.mark.slow
 def test_another_process_does_not_write_to_a_file_that_was_replaced(folder: Path) -> None:
     asyncio.run(_replace_database(folder))
     store = opened(folder)
@@ -421,6 +423,7 @@ async def _replace_database(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("lost", ["", "superseded", "forget"])
+@pytest.mark.slow
 def test_another_process_compacts_the_index(
     folder: Path, monkeypatch: pytest.MonkeyPatch, lost: str
 ) -> None:

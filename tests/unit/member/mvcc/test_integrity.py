@@ -19,6 +19,7 @@ from kvorum.member.mvcc.revision import rev_key
 from kvorum.member.mvcc.store import Store
 from tests.harness.compacting import carry_out
 from tests.harness.leases import Attached
+from tests.harness.seeds import for_seeds
 
 
 def change(store: Store, rng: random.Random, count: int) -> None:
@@ -45,7 +46,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
         yield store
 
 
-@pytest.mark.parametrize("seed", range(10))
+@for_seeds(10)
 def test_writes_and_compactions_during_a_check_are_not_damage(
     store: Store, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -23,6 +23,7 @@ from kvorum.member.mvcc.store import Store
 from tests.harness.compacting import carried_out
 from tests.harness.leases import Attached
 from tests.harness.loops import story
+from tests.harness.seeds import for_seeds
 
 Rev = tuple[int, int]
 STEPS = 70
@@ -328,7 +329,7 @@ def check_changes(pairing: Pairing, before: dict[bytes, Pair]) -> None:
     pairing.store.changes.clear()
 
 
-@pytest.mark.parametrize("seed", range(10))
+@for_seeds(10)
 @story
 async def test_random_histories(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)

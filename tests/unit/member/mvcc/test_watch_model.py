@@ -19,6 +19,7 @@ from kvorum.common.pb import mvccpb
 from kvorum.member.mvcc.revision import main_of
 from kvorum.member.mvcc.watch.hub import Change, WatchLimits
 from kvorum.member.mvcc.watch.types import WatcherState
+from tests.harness.seeds import for_seeds
 from tests.unit.member.mvcc.watch_kit import Client, FakeStore, Kit, Op, RealStore
 
 KEYS = [b"a", b"b", b"ba", b"c", b"d/1", b"d/2", b"e"]
@@ -267,7 +268,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[FakeStore 
     store.close()
 
 
-@pytest.mark.parametrize("seed", range(6))
+@for_seeds(6)
 def test_watches_keep_their_promises(store: FakeStore | RealStore, seed: int) -> None:
     rng = random.Random(seed)
     model = Model(Kit(store, LIMITS), rng)

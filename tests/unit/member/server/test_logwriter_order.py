@@ -15,6 +15,7 @@ import pytest
 
 from kvorum.member.server.disk.logwriter import LOOP_BYTES
 from kvorum.member.wal.log import DiskTimes
+from tests.harness.seeds import for_seeds
 from tests.unit.member.server.logwriter_kit import Bench, make_writes_quick
 
 STEPS = 120
@@ -64,7 +65,7 @@ class Story:
             self.ask()
 
 
-@pytest.mark.parametrize("seed", range(12))
+@for_seeds(12)
 def test_each_is_told_of_once_and_in_order(tmp_path: Path, seed: int) -> None:
     story = Story(tmp_path, seed)
     for _ in range(STEPS):

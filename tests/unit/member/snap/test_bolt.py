@@ -15,6 +15,7 @@ from kvorum.common.bolt.errors import BoltError
 from kvorum.common.bolt.layout import decode_meta, fnv1a
 from kvorum.common.bolt.reader import BoltFile
 from kvorum.member.snap.bolt_writer import write_buckets
+from tests.harness.seeds import for_seeds
 from tests.unit.member.snap.bolt_layout import read_bolt
 
 PAGE = 4096
@@ -263,7 +264,7 @@ def test_one_damaged_meta_is_not_needed(tmp_path: Path) -> None:
         assert read(patient.path) == patient.content
 
 
-@pytest.mark.parametrize("seed", range(300))
+@for_seeds(300)
 def test_random_damage_never_hangs_or_surprises(tmp_path: Path, seed: int) -> None:
     """Any bytes changed: the file reads, perhaps with other values, or it is refused."""
     patient = Patient(tmp_path / "db")

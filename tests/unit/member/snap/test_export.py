@@ -70,6 +70,7 @@ def check(folder: Path, content: Content, page_size: int) -> None:
 
 @settings(max_examples=25)
 @given(contents, st.sampled_from([1024, 4096]))
+@pytest.mark.slow
 def test_it_is_the_file_that_is_written_from_the_same_items(
     tmp_path_factory: pytest.TempPathFactory, content: Content, page_size: int
 ) -> None:

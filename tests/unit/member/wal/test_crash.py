@@ -55,6 +55,7 @@ def check_and_go_on(directory: Path, promised: int) -> None:
     assert len(read_log(directory).entries) == following + 1
 
 
+@pytest.mark.slow
 def test_a_power_cut_while_appending(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     steps = 0
     finished = False

@@ -106,6 +106,7 @@ def test_a_user_without_a_majority(kvorum_cluster: Cluster) -> None:
     assert ctl([left.endpoint], "--user", "root:wrong", "doctor")[1] == 3
 
 
+@pytest.mark.slow
 def test_what_has_changed(kvorum_cluster: Cluster) -> None:
     lines, code = ctl(kvorum_cluster.endpoints, "events", "--since", "10m")
     assert code == 0
@@ -114,6 +115,7 @@ def test_what_has_changed(kvorum_cluster: Cluster) -> None:
     assert ctl(kvorum_cluster.endpoints, "events", "--since", "0s") == ([], 0)
 
 
+@pytest.mark.slow
 def test_top_shows_how_far_members_and_clocks_are_apart(kvorum_cluster: Cluster) -> None:
     lines, _ = ctl(kvorum_cluster.endpoints, "top", "--once", "--interval", "100ms")
     head = next(line for line in lines if line.startswith("MEMBER"))
