@@ -27,6 +27,7 @@ from kvorum.member.server.errors import BadInitialCluster, StartError
 class Member:
     server = SimpleNamespace(state=SimpleNamespace(cluster=None))
     server.tasks = SimpleNamespace(every=lambda *_: None)
+    keeps_sidecar = False
     def __init__(self, config):
         self.died = asyncio.get_running_loop().create_future()
     async def start(self):
