@@ -11,7 +11,7 @@ from kvorum.common.net.tls.context import AcceptingContext, opening_context, ver
 from kvorum.common.net.tls.files import fingerprint, load_pair, read_revoked, trust
 from kvorum.common.net.tls.lookalikes import Lookalikes
 from kvorum.common.net.tls.names import common_name, is_for
-from kvorum.common.net.tls.rules import VERSIONS, BadCredentials, Rules, ciphers
+from kvorum.common.net.tls.rules import DEFAULT_CIPHERS, VERSIONS, BadCredentials, Rules, ciphers
 
 ALPN: Final = ["h2", "http/1.1"]
 
@@ -103,8 +103,7 @@ class Credentials:
         # TLS 1.0 and 1.1 are deprecated (RFC 8996). Go's servers also start at 1.2.
         context.minimum_version = VERSIONS[rules.min_version or "TLS1.2"]
         context.maximum_version = VERSIONS[rules.max_version]
-        if rules.cipher_suites:
-            _choose_ciphers(context, rules)
+        _choose_ciphers(context, rules)
         if rules.cert_file:
             load_pair(context, rules.cert_file, rules.key_file)
         revoked = read_revoked(rules.crl_file) if rules.crl_file else frozenset[int]()
@@ -164,7 +163,7 @@ def _trust(context: ssl.SSLContext, rules: Rules) -> None:
 
 
 def _choose_ciphers(context: ssl.SSLContext, rules: Rules) -> None:
-    chosen = ciphers(rules.cipher_suites)
+    chosen = ciphers(rules.cipher_suites) if rules.cipher_suites else DEFAULT_CIPHERS
     if chosen:
         context.set_ciphers(chosen)
     # All chosen suites belong to TLS 1.3, so TLS 1.2 would not have any.

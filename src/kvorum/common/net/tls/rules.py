@@ -5,6 +5,10 @@ from __future__ import annotations
 import ssl
 from typing import Final, NamedTuple
 
+DEFAULT_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20:ECDHE+AES:!SHA1:!AESCCM"
+"""The cipher suites of TLS 1.2, unless the user chooses some. Python's own default depends on its
+build: Debian's includes suites with SHA-1 and without forward secrecy."""
+
 
 class BadCredentials(ValueError):
     """Raised when a certificate, key, revocation list or setting cannot be used. The message says
