@@ -98,7 +98,8 @@ $(VENV)/.runs: pyproject.toml setup.py server/pyproject.toml requirements.lock
 $(VENV)/.ready: $(VENV)/.runs
 	@echo "Installing the development tools. This takes about 20 seconds."
 	@$(call install,-r requirements.lock)
-	@$(PYTEST) --collect-only >/dev/null || true # otherwise, each worker would create the same bytecode
+	@# Otherwise, each of pytest's workers would create the same bytecode.
+	@for part in unit integration; do $(PYTEST) --collect-only tests/$$part >/dev/null & done; wait
 	@touch $@
 $(VENV)/.compiled: $(VENV)/.ready server/setup.py $(shell find src/kvorum -name '*.py')
 	@echo "Compiling the performance-critical modules. This takes about 2 minutes on 2 cores."

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
 
 from tests.harness.binaries import Binaries, kvorum_binary, reference_binaries
 from tests.harness.etcd37 import etcd37, is_built, tools37
@@ -16,10 +15,6 @@ from tests.harness.need import need
 from tests.harness.network import Network, why_not
 from tests.harness.seeds import session_seed
 from tests.harness.tls_front import WITH_TLS, encrypting
-
-# How long a test takes says nothing: others run beside it. Each run draws other examples.
-settings.register_profile("kvorum", deadline=None, max_examples=50, print_blob=True)
-settings.load_profile("kvorum")
 
 
 @pytest.fixture(scope="session", autouse=WITH_TLS)

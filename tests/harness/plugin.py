@@ -68,6 +68,7 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ[seeds.VARIABLE] = str(config.option.seed)
     config.option.seed = seeds.session_seed()
     config.option.hypothesis_seed = config.option.hypothesis_seed or config.option.seed
+    _configure_hypothesis(examples=20 if _wants_only_quick(config) else 50)
     # A shell's background jobs ignore SIGINT, and the programs under test would inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -76,6 +77,18 @@ def pytest_configure(config: pytest.Config) -> None:
         # members have their own. Otherwise, all workers together would count as one of those.
         os.setsid()
         _kill_group_after_exit()
+
+
+def _wants_only_quick(config: pytest.Config) -> bool:
+    return not (config.option.file_or_dir or config.option.markexpr)
+
+
+def _configure_hypothesis(examples: int) -> None:
+    from hypothesis import settings
+
+    # No deadline, because other tests run at the same time.
+    settings.register_profile("kvorum", deadline=None, max_examples=examples, print_blob=True)
+    settings.load_profile("kvorum")
 
 
 def _kill_group_after_exit() -> None:
@@ -120,7 +133,7 @@ def refreeze() -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Mark tests by their fixtures. Without paths or ``-m``, select only the quick ones."""
-    only_quick = not (config.option.file_or_dir or config.option.markexpr)
+    only_quick = _wants_only_quick(config)
     quick_paths = tuple(config.getini("testpaths"))
     selected: list[pytest.Item] = []
     deselected: list[pytest.Item] = []
