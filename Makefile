@@ -19,7 +19,8 @@ setup: $(VENV)/.compiled ## Install all tools, and compile the performance-criti
 
 test: $(VENV)/.ready ## Run the quick tests, which need only Python (ARGS=)
 	$(PYTEST) $(ARGS)
-test-all: test test-compiled ## Run all tests that CI runs
+test-all: test test-compiled test-variants ## Run all tests that CI runs
+test-variants: # in parallel, because the tests under gevent mostly wait
 	@$(MAKE) --jobs=2 --output-sync --no-print-directory test-gevent test-patched test-portable
 test-compiled: setup etcd37 ## Run quick and slow tests with the compiled modules
 	$(PYTEST_COMPILED) tests

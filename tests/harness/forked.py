@@ -193,7 +193,6 @@ def _launch(control: socket.socket) -> None:
 
     import_trees()
     import kvorum.commands.cli.run
-    import kvorum.commands.cli.server
     import kvorum.commands.up.main  # noqa: F401 - for the forks
 
     _hash_quickly()
@@ -258,17 +257,10 @@ def main_of(program: str) -> Callable[[], int]:
         return lambda: os.execvp(program, sys.argv)
     package = _TOOLS.get(program)
     if package is None:
-        return _run_server
+        return import_module("kvorum.commands.cli.server").main  # type: ignore[no-any-return]
     for module in iter_modules(import_module(package).__path__, f"{package}."):
         import_module(module.name)
     return import_module(f"{package}.main").main  # type: ignore[no-any-return]
-
-
-def _run_server() -> int:
-    from kvorum.commands.cli.server import main
-
-    _fork_sidecar()
-    return main()
 
 
 def _fork_sidecar() -> None:
@@ -284,7 +276,10 @@ def _fork_sidecar() -> None:
         parent_end.close()
         os.setsid()
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
-        if files := socket.recv_fds(child_end, 1, 1)[1]:
+        environ, files, _, _ = socket.recv_fds(child_end, 1 << 20, 1)
+        if files:
+            os.environ.clear()
+            os.environ.update(json.loads(environ))  # `kvorum up` adds the archive's credentials
             main(str(files[0]))
         os._exit(0)
     child_end.close()
@@ -295,7 +290,9 @@ def _fork_sidecar() -> None:
             return real_start(module, *arguments, **options)
         helpers.start = real_start
         with parent_end:
-            socket.send_fds(parent_end, [b"\0"], options["pass_fds"])
+            socket.send_fds(
+                parent_end, [json.dumps(dict(os.environ)).encode()], options["pass_fds"]
+            )
         return Forked(pid, [module])
 
     helpers.start = start
@@ -321,6 +318,8 @@ def _live(
         os.environ.clear()
         os.environ.update(env)
         sys.argv = command
+        if Path(command[0]).name == "kvorum":
+            _fork_sidecar()
         code = main()
     except SystemExit as end:
         code = end.code if isinstance(end.code, int) else 1

@@ -80,7 +80,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def _wants_only_quick(config: pytest.Config) -> bool:
-    return not (config.option.file_or_dir or config.option.markexpr)
+    markers = config.option.markexpr
+    return markers == "quick" or not (config.option.file_or_dir or markers)
 
 
 def _configure_hypothesis(examples: int) -> None:
@@ -177,6 +178,8 @@ def pytest_runtest_makereport(
                 lines = [line.rstrip()[:500] for line in deque(log, LOG_LINES)]
             report.sections.append((str(path), "\n".join(lines)))
         command = f"pytest '{item.nodeid}' --seed {seeds.session_seed()}"
+        if _wants_only_quick(item.config):
+            command += " -m quick"  # for the same number of examples
         prefix = "" if os.environ["KVORUM_PLAIN"] else "KVORUM_PLAIN= "
         report.sections.append(("to repeat this test", prefix + command))
     return report

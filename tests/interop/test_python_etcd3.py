@@ -79,7 +79,7 @@ def unpack_suite(python: Path, folder: Path) -> None:
     assert hashlib.sha256(sdist.read_bytes()).hexdigest() == SHA256
     with tarfile.open(sdist) as archive:
         tests = [one for one in archive if one.name.startswith(f"{RELEASE}/tests/")]
-        archive.extractall(folder, tests, filter="data")
+        archive.extractall(folder, tests)
 
 
 def start_suite(

@@ -65,7 +65,7 @@ def run(
     stopping: Callable[[], bool] = lambda: False,
     patience: float = PATIENCE,
 ) -> Finished:
-    """Run ``python -m MODULE ARGUMENTS``, and wait until it exits.
+    """Run a module in a new interpreter, and wait until it exits.
 
     It is killed soon after ``stopping`` returns true. Raises HelperHangs if it made no progress for
     ``patience`` seconds, and OSError if it cannot be started.
@@ -146,7 +146,7 @@ class Helper:
 
 
 def start(module: str, *arguments: str, **options: Any) -> subprocess.Popen[bytes]:
-    """Start ``python -m MODULE ARGUMENTS``. Raises OSError."""
+    """Start a module in a new interpreter, like ``python -m``. Raises OSError."""
     # `Popen` waits until a pipe is closed, which a child that is forked meanwhile would keep open.
     with NO_FORK:
         process = subprocess.Popen(

@@ -116,7 +116,6 @@ def test_calls_wait_for_a_server(member: Member, caplog: pytest.LogCaptureFixtur
             call.result()
 
 
-@pytest.mark.slow
 def test_waiters_outlast_their_leases(member: Member, caplog: pytest.LogCaptureFixture) -> None:
     """They line up again, and are not notified of a loss, because they held nothing."""
     told: list[None] = []

@@ -17,7 +17,6 @@ ENOUGH = 4
 """Locks that somebody must have had before the test may end, however great the trouble is."""
 
 
-@pytest.mark.slow
 def test_there_are_never_two_holders(troubled: Cluster, seconds: float) -> None:
     holding: set[int] = set()
     tokens: list[int] = []
