@@ -39,6 +39,7 @@ async def token_for(site: Site, who: str) -> str:
 
 
 @pytest.mark.parametrize("who", ["nobody", "garbage", "roleless", "one"])
+@pytest.mark.slow
 @story
 async def test_the_gateway_serves_nobody_whom_grpc_does_not(tmp_path: Path, who: str) -> None:
     async with checking_users(tmp_path) as site:

@@ -30,6 +30,7 @@ from tests.harness.plugin import refreeze
 from tests.harness.ports import free_port
 
 pytestmark = [
+    pytest.mark.slow,  # each test starts a member many times
     pytest.mark.interpreted_only,
     pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning"),
 ]
@@ -317,7 +318,6 @@ def test_a_loop_that_shuts_down_after_any_line(place: Place, sample: Sample) -> 
 
 
 @pytest.mark.parametrize("here", [True, False], ids=["caller", "member"])
-@pytest.mark.slow
 def test_a_fork_at_any_line(place: Place, here: bool, sample: Sample) -> None:
     """Another thread forks, and its child outlives the member."""
     children: list[int] = []

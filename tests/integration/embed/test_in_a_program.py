@@ -21,6 +21,8 @@ from kvorum.member.server.errors import BadDataDirectory
 from kvorum.member.wal.errors import WriteFailed
 from tests.harness.loops import story, until
 
+pytestmark = pytest.mark.slow  # most tests start an interpreter
+
 ANY: Final = "http://127.0.0.1:0"
 PATIENCE: Final = 60
 PREAMBLE: Final = f"""
@@ -184,7 +186,6 @@ asyncio.run(main())
     assert output_of(PREAMBLE + program, tmp_path) == "[]\n"
 
 
-@pytest.mark.slow
 def test_a_child_leaves_the_block_or_runs_its_own_member(tmp_path: Path) -> None:
     program = """
 socket.setdefaulttimeout(60)
@@ -210,9 +211,7 @@ with embed.run(**settings) as member, Client(member.client_url) as db:
     ("library", "patch"),
     [
         ("gevent", "from gevent import monkey; monkey.patch_all()"),
-        pytest.param(
-            "eventlet", "import eventlet; eventlet.monkey_patch()", marks=pytest.mark.slow
-        ),
+        ("eventlet", "import eventlet; eventlet.monkey_patch()"),
     ],
     ids=["gevent", "eventlet"],
 )

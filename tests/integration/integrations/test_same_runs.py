@@ -247,6 +247,7 @@ class Manual(BaseScheduler):
 
 
 @pytest.mark.parametrize("zone", ZONES)
+@pytest.mark.slow
 def test_apschedulers_triggers(url: str, zone: str, monkeypatch: pytest.MonkeyPatch) -> None:
     class Clock(datetime):
         current = FIRST

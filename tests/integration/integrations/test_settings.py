@@ -84,6 +84,7 @@ def test_a_program_that_starts_late_finds_the_last_valid_value(db: Client) -> No
         assert settings.value == Plain(0)
 
 
+@pytest.mark.slow
 def test_changes_arrive_after_servers_and_hooks_fail(kvorum_cluster: Cluster) -> None:
     async def follow() -> None:
         news = asyncio.Queue[Plain]()

@@ -150,6 +150,7 @@ def test_the_leader_is_isolated(kvorum_cluster: Cluster) -> None:
         assert get(old, stale=True) == "2"
 
 
+@pytest.mark.slow
 def test_a_follower_is_isolated(kvorum_cluster: Cluster) -> None:
     leader = kvorum_cluster.leader()
     follower, other = others(kvorum_cluster, leader)

@@ -80,6 +80,7 @@ def test_version_imports_next_to_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("args", [["--version"], ["--help"], ["up", "--help"], ["service", "show"]])
+@pytest.mark.slow
 def test_a_reader_that_has_gone_ends_it_quietly(kvorum: Path, args: list[str]) -> None:
     reading, writing = os.pipe()
     os.close(reading)

@@ -125,6 +125,7 @@ def outcome(raw: bytes, cuts: list[int], *, short: bool = True, until: float = i
 @settings(max_examples=100)
 @given(SCRIPTS, st.data())
 @example([("/t.S/Now", (), b"hello", "plain"), "reset", "sid jump", "update"], None)
+@pytest.mark.slow
 def test_any_cuts_give_the_same_outcome(script: list[object], data: st.DataObject | None) -> None:
     raw = build(Wire(greet=False), script)
     whole = outcome(raw, [])

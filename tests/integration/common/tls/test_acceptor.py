@@ -125,6 +125,7 @@ def authority(tmp_path: Path) -> Authority:
 
 
 @pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.slow
 def test_who_keeps_to_the_rules_is_let_in(
     authority: Authority, monkeypatch: pytest.MonkeyPatch, loop: str
 ) -> None:

@@ -23,6 +23,8 @@ from kvorum.embed import Cluster
 from tests.harness.embedded import Client, story
 from tests.harness.handshakes import meet
 
+pytestmark = pytest.mark.slow  # a large matrix of handshakes
+
 SAME = "etcd"
 BOTH = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
 

@@ -272,6 +272,7 @@ async def test_peers_have_one_kind_of_address(authority: Authority) -> None:
             await Member(config).start()
 
 
+@pytest.mark.slow
 @story
 async def test_certificates_are_replaced_under_load(
     authority: Authority, monkeypatch: pytest.MonkeyPatch

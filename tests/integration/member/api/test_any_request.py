@@ -222,6 +222,7 @@ def test_every_method_is_tried() -> None:
     assert expected <= served
 
 
+@pytest.mark.slow
 @story
 async def test_many_hostile_clients_at_once(tmp_path: Path) -> None:
     async with member_on(config_of(tmp_path, bcrypt_cost=4)) as (member, client):

@@ -31,6 +31,7 @@ async def most_in_log(member: Member, calls: Sequence[Awaitable[object]]) -> int
     return most
 
 
+@pytest.mark.slow
 @story
 async def test_a_client_has_few_expensive_writes_in_the_log(tmp_path: Path) -> None:
     """Deleted keys stay in the index for a while, and each delete has to visit them."""

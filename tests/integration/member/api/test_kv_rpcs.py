@@ -257,6 +257,7 @@ async def test_chunks_begin_small_and_grow_towards_the_largest_request(tmp_path:
         assert max(sizes) <= 160
 
 
+@pytest.mark.slow
 @story
 async def test_a_stream_stays_at_its_revision(tmp_path: Path) -> None:
     """While it goes on, keys are changed, deleted and added behind and before it."""
@@ -276,6 +277,7 @@ async def test_a_stream_stays_at_its_revision(tmp_path: Path) -> None:
         assert (parts[-1].header.revision, parts[-1].count) == (201, 200)
 
 
+@pytest.mark.slow
 @story
 async def test_a_slow_reader_holds_the_stream_up_and_nothing_else(tmp_path: Path) -> None:
     async with serving(tmp_path) as (_, client):

@@ -147,6 +147,7 @@ async def test_responses_to_writes_wait_for_room(
         await slow.close()
 
 
+@pytest.mark.slow
 @story
 async def test_what_cannot_be_sent_in_parts_is_refused_with_advice(tmp_path: Path) -> None:
     async with filled(tmp_path, 150) as (member, client, _):
@@ -183,6 +184,7 @@ async def test_a_value_reaches_more_watchers_and_observers_than_fit(tmp_path: Pa
         assert budget.evicted == 0
 
 
+@pytest.mark.slow
 @story
 async def test_previous_values_arrive_in_steps_unless_one_revision_is_too_large(
     tmp_path: Path,

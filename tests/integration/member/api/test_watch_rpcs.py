@@ -76,6 +76,7 @@ async def test_what_is_written_is_seen_by_those_who_asked(tmp_path: Path) -> Non
         assert third.header.revision == 5
 
 
+@pytest.mark.slow
 @story
 async def test_history_and_present_join_without_a_seam(tmp_path: Path) -> None:
     async with serving(tmp_path) as (_, client):

@@ -17,6 +17,8 @@ from tests.harness.member import Member, MemberFactory
 from tests.harness.rpc import COMPACT, PUT, RANGE, Client
 from tests.harness.wait import wait_for
 
+pytestmark = pytest.mark.slow  # checks run in subprocesses
+
 PAGE = 4096
 
 
@@ -49,7 +51,6 @@ def recovers(member: Member) -> None:
     assert "hidden" not in text
 
 
-@pytest.mark.slow
 def test_a_record_that_makes_no_sense(member: Member) -> None:
     """What it holds stays out of the log."""
     backend = Backend(member.database())
@@ -58,7 +59,6 @@ def test_a_record_that_makes_no_sense(member: Member) -> None:
     recovers(member)
 
 
-@pytest.mark.slow
 def test_pages_that_are_no_more(member: Member) -> None:
     """LMDB would end the process if it met them."""
     content = bytearray(member.database().read_bytes())

@@ -47,6 +47,7 @@ def leftovers(node: Node) -> list[str]:
     return os.listdir(node.host.folder)
 
 
+@pytest.mark.slow
 @story
 async def test_fifty_megabytes_in_bounded_memory(tmp_path: Path) -> None:
     async with nodes(2, tmp_path) as (one, two):

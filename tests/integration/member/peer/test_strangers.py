@@ -47,6 +47,7 @@ def test_browsers_cannot_use_etcds_paths(member: Member, header: str) -> None:
         assert request(member, opened, "/members", Host="other.example").status == 200
 
 
+@pytest.mark.slow
 def test_few_receive_the_database_at_a_time(member: Member) -> None:
     with Client(member.endpoint) as client:
         for number in range(30):  # more than the sockets can buffer

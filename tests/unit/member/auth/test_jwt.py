@@ -77,6 +77,7 @@ def decoded(segment: str) -> str:
 CLAIMS = {"username": "root", "revision": 7, "exp": NOW + 300}
 
 
+@pytest.mark.slow
 def test_claims() -> None:
     tokens = tokens_of("RS256")
 

@@ -238,6 +238,7 @@ def test_another_database_under_that_name(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("compacted", [False, True])
+@pytest.mark.slow
 def test_an_old_file(folder: Path, tmp_path: Path, compacted: bool) -> None:
     """With a compaction since, records are gone that it has."""
     shutil.copy(folder / "index.mdb", tmp_path / "old")

@@ -407,6 +407,7 @@ def replay_as_own(bench: Bench, entry: Entry) -> None:
 
 
 @pytest.mark.parametrize("seed", [3, 4, 5])
+@pytest.mark.slow
 def test_a_crash_between_commits_loses_nothing(make: Callable[..., Bench], seed: int) -> None:
     """The index goes to disk with what it covers, so that a replay from there gives the same."""
     length = 240

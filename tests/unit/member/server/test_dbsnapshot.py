@@ -21,6 +21,8 @@ from kvorum.member.server.snapshots.dbsnapshot import OpenDatabase, open_databas
 from kvorum.member.snap.bolt_export import BoltExport
 from tests.harness.loops import story, until
 
+pytestmark = pytest.mark.slow  # exports run in subprocesses
+
 RECORDS = {i.to_bytes(8, "big") + b"_" + bytes(8): b"%d" % i * 40 for i in range(20_000)}
 
 

@@ -85,6 +85,7 @@ def pair(chance: random.Random) -> tuple[bytes, bytes, LeaseID]:
     return chance.choice(KEYS), value, chance.choice(LEASES)
 
 
+@pytest.mark.slow
 def test_against_the_model(world: World) -> None:
     chance = random.Random(7)
     refused = 0

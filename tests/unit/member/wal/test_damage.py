@@ -74,6 +74,7 @@ def whole(entries: list[Entry], sound: Path) -> list[Entry]:
     return expected
 
 
+@pytest.mark.slow
 def test_a_log_cut_off_anywhere_is_repaired(case: tuple[Copy, random.Random], sound: Path) -> None:
     copy, draw = case
     end = draw.randrange(copy.used)

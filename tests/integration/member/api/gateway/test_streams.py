@@ -150,6 +150,7 @@ async def test_renewals_over_websocket_wait_for_each_other(tmp_path: Path) -> No
         writer.close()
 
 
+@pytest.mark.slow
 @story
 async def test_a_slow_reader_costs_bounded_memory(tmp_path: Path) -> None:
     """It gets everything in the end: what does not fit is read from history."""
