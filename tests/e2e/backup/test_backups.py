@@ -252,5 +252,5 @@ def test_backups_run_without_the_dashboard(
     """Nothing may query the member here, because that would start its sidecar."""
     archive = tmp_path / "archive"
     archive.mkdir()
-    members(kvorum, flags=["--ui=off", f"--backup-to={archive}"]).start()
+    members(kvorum, flags=["--ui=off", f"--backup-to={archive.as_uri()}"]).start()
     wait_for(lambda: any(archive.rglob("*.zst")), "backup", timeout=30)
