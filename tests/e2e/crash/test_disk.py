@@ -93,7 +93,9 @@ def tmpfs(tmp_path: Path) -> Iterator[Callable[[str], Path]]:
 
 
 def remount(point: Path, options: str) -> None:
-    subprocess.run(["mount", "-o", f"remount,{options}", str(point)], check=True)
+    """The file system is busy until the sidecar of a killed member has exited, too."""
+    command = ["mount", "-o", f"remount,{options}", str(point)]
+    wait_for(lambda: subprocess.call(command) == 0, f"remount of {point}", every=0.1)
 
 
 @pytest.fixture
