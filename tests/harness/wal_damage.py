@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kvorum.common.pb import raftpb
+from tests.harness.wait import wait_for
 from tests.harness.walfile import ENTRY, Frame, make_frame, read_frames
 
 Damager = Callable[["LogFile"], None]
@@ -187,6 +188,11 @@ DAMAGES = [
 
 def copy_folder(source: Path, target: Path) -> None:
     """A copy without the preallocated zeros being written out."""
-    shutil.rmtree(target, ignore_errors=True)
+
+    def copy() -> bool:
+        shutil.rmtree(target, ignore_errors=True)
+        return subprocess.call(["cp", "-r", "--sparse=always", source, target]) == 0
+
     target.parent.mkdir(parents=True, exist_ok=True)
-    subprocess.run(["cp", "-r", "--sparse=always", str(source), str(target)], check=True)
+    # The sidecar of a paused member keeps running, and may rename a file that cp has listed.
+    wait_for(copy, f"copy of {source}", timeout=10, every=0.2)

@@ -3,6 +3,7 @@ has ended, as a supervisor does."""
 
 from __future__ import annotations
 
+import os
 import random
 import threading
 import time
@@ -95,7 +96,10 @@ def flip(member: Member, count: int, chance: random.Random, only: str = "*") -> 
 def _flip(path: Path, chance: random.Random) -> None:
     try:
         with path.open("r+b") as file:
-            at = chance.randrange(min(USED, path.stat().st_size))
+            size = file.seek(0, os.SEEK_END)
+            if not size:
+                return  # the member has just created it again
+            at = chance.randrange(min(USED, size))
             file.seek(at)
             byte = file.read(1)
             file.seek(at)
