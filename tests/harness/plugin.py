@@ -27,6 +27,9 @@ FIXTURE_MARKERS: Final = {
     "network": "root",
 }
 NOT_QUICK: Final = frozenset({"slow", "long", *FIXTURE_MARKERS.values()})
+COMPILED_PACKAGE_TESTS: Final = tuple(
+    f"tests/{kind}/{name}/" for kind in ("unit", "integration") for name in ("common", "member")
+)
 MAX_WORKERS: Final = 12
 LOG_FILES: Final = 10
 LOG_LINES: Final = 30
@@ -57,7 +60,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     is_one_file = len(config.args) == 1 and not Path(config.args[0]).is_dir()
     if is_one_file or config.getoption("capture") == "no":
         return 0
-    per_core = 3 if config.option.file_or_dir and not config.option.markexpr else 2
+    per_core = 3 if config.option.file_or_dir and not os.environ["KVORUM_PLAIN"] else 2
     cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
     return min(MAX_WORKERS, per_core * cores)
 
@@ -147,6 +150,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_quick = item.nodeid.startswith(quick_paths) and not marks & NOT_QUICK
         if is_quick:
             item.add_marker("quick")
+        if item.nodeid.startswith(COMPILED_PACKAGE_TESTS):
+            item.add_marker("compiled_package")
         lacks_sources = "interpreted_only" in marks and not os.environ["KVORUM_PLAIN"]
         is_excluded = lacks_sources or (only_quick and not is_quick)
         (deselected if is_excluded else selected).append(item)
