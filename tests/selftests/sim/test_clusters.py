@@ -29,7 +29,6 @@ QUICK_BUGS = [
     "watch-skips-one",
     "written-not-told",
     "sidecar-told-backwards",
-    "sidecar-opens-records-first",
 ]
 
 
