@@ -90,7 +90,7 @@ $(VENV)/.runs $(VENV)/.ready $(VENV)/.compiled: ;
 else
 $(VENV)/.runs: pyproject.toml setup.py server/pyproject.toml requirements.lock
 	@echo "Installing Kvorum in $(VENV). This takes about 15 seconds."
-	@$(PYTHON) -m venv $(VENV)
+	@test -x $(BIN)/pip -a -x $(BIN)/python || $(PYTHON) -m venv --clear $(VENV) # another Python would break an existing one
 	@$(PIP) uv
 	@$(call install,setuptools) # the version in a new environment may be too old for pyproject.toml
 	@export KVORUM_COMPILE=0; $(call install,--no-build-isolation -e . -e server)
