@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import gc
+import math
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -12,15 +13,25 @@ from pathlib import Path
 import pytest
 
 from kvorum.common import errors
+from kvorum.member.server.disk import logwriter
 from kvorum.member.server.disk.kernelsync import KernelSync, Synced
 from kvorum.member.wal.errors import WriteFailed
 from tests.harness.embedded import config_of, member_on, started, status, story
 from tests.harness.need import need
 from tests.harness.rpc import PUT, RANGE
 
+pytestmark = pytest.mark.interpreted_only
+
 TOGETHER = 20
 
 Start = Callable[[KernelSync, int, Synced], None]
+
+
+@pytest.fixture(autouse=True)
+def _always_sync_in_the_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The writer would use its thread after a slow write, and the event loop after a fast sync."""
+    monkeypatch.setattr(logwriter, "QUICK", math.inf)
+    monkeypatch.setattr(logwriter.LogWriter, "quick", False)
 
 
 @pytest.fixture
