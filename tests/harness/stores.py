@@ -1,4 +1,8 @@
-"""Fixtures: one server of each kind that the client is for, started once for all tests."""
+"""Fixtures: one server of each kind that the client supports, shared by the tests of a module.
+
+With session scope, each worker would keep one set per conftest.py that imports them: up to 60 idle
+servers until the end of the run.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from tests.harness.member import Member, MemberFactory
 _FLAGS = ["--heartbeat-interval=50", "--election-timeout=500", "--unsafe-no-fsync"]
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def store_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemberFactory]:
     folder = tmp_path_factory.mktemp("stores")
     factory = MemberFactory(folder)
@@ -23,17 +27,17 @@ def store_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MemberFa
     factory.close()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def store_of_ours(store_factory: MemberFactory, kvorum: Path) -> Member:
     return store_factory(kvorum, flags=_FLAGS).start()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def store_of_etcd35(store_factory: MemberFactory, reference: Binaries) -> Member:
     return store_factory(reference.etcd, flags=_FLAGS).start()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def store_of_etcd37(store_factory: MemberFactory, new_etcd: Path) -> Member:
     return store_factory(new_etcd, flags=_FLAGS).start()
 

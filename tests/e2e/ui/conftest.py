@@ -43,7 +43,7 @@ def browser() -> Iterator[Browser]:
         yield found
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def host(kvorum_factory: Factory) -> Iterator[Member]:
     """A member for pages that get made-up answers."""
     with kvorum_factory.member(initial_cluster_token="prod") as member:

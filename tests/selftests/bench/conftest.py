@@ -21,7 +21,7 @@ def etcd_program(reference: Binaries) -> Program:
     return Program("etcd", (str(reference.etcd), *QUICK))
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def etcd(etcd_program: Program, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
     """One etcd that many tests share; keys must be a test's own."""
     member = Member(etcd_program, tmp_path_factory.mktemp("etcd"))
