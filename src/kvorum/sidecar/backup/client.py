@@ -222,7 +222,9 @@ class ClientSource:
                     await changes.ask_progress()
                     # etcd does not respond to progress requests while a watch is catching up.
                     with suppress(TimeoutError):
-                        await asyncio.wait_for(self._heard.wait(), ASK_AGAIN)
+                        # Before Python 3.12, `wait_for` can swallow the outer cancellation.
+                        async with asyncio.timeout(ASK_AGAIN):
+                            await self._heard.wait()
                     if changes.known > known:
                         patience.reschedule(asyncio.get_running_loop().time() + PATIENCE)
         except TimeoutError:

@@ -107,14 +107,22 @@ async def test_every_revision_of_an_etcd(
 
 
 @pytest.mark.parametrize(
-    "bounds", [{"PRESSING": 300_000, "MAX_PENDING": 400_000}, {"PATIENCE": 1.0}]
+    ("bounds", "delay_seconds"),
+    [({"PRESSING": 300_000, "MAX_PENDING": 400_000}, 0), ({"PATIENCE": 5.0}, 0.5)],
 )
 @story
 async def test_much_to_catch_up(
-    etcd: Member, monkeypatch: pytest.MonkeyPatch, bounds: dict[str, Any]
+    etcd: Member, monkeypatch: pytest.MonkeyPatch, bounds: dict[str, Any], delay_seconds: float
 ) -> None:
-    """More than fits into memory, or than comes within the patience. etcd sends a watch that is
-    behind a thousand revisions at a time, and ten times a second."""
+    """More than fits into memory, or than arrives within one timeout. etcd sends 1,000 revisions
+    per response. A delay makes their total exceed the timeout, whatever the speed of etcd."""
+    read = module.Changes.read
+
+    async def delayed_read(changes: Any) -> Any:
+        await asyncio.sleep(delay_seconds)
+        return await read(changes)
+
+    monkeypatch.setattr(module.Changes, "read", delayed_read)
     for name, value in bounds.items():
         monkeypatch.setattr(module, name, value)
     client = client_of(etcd)
