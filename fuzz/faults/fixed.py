@@ -135,7 +135,7 @@ def _no_memory_budget() -> None:
     _without_budget()
 
 
-@fault("canceled-calls-stay", door="floods", seed=411)
+@fault("canceled-calls-stay", door="floods", seed=19232)
 def _canceled_calls_stay() -> None:
     """A canceled task keeps its request in a reference cycle, and nothing counts or collects it."""
 
