@@ -12,11 +12,13 @@ from kvorum.common import errors
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.types import LeaseID
 from kvorum.member.membership import changes, quorum
+from kvorum.member.raft.types import Entry, EntryType
 from kvorum.member.server.cluster import cluster_work
 from kvorum.member.server.consensus.proposer import Ignored
 from kvorum.member.server.errors import LostLog
 from tests.harness.embedded import story
 from tests.harness.inprocess_cluster import Node, Refused, TestCluster, cluster_of
+from tests.unit.member.server.applier_kit import v2
 
 LEASE = LeaseID(7)
 
@@ -202,6 +204,28 @@ async def test_who_would_lose_the_quorum_is_stopped(tmp_path: Path) -> None:
 
 
 # Versions
+
+
+@pytest.mark.parametrize("has_version", [False, True])
+@story
+async def test_v2_requests_in_the_log_cause_a_snapshot(tmp_path: Path, has_version: bool) -> None:
+    """etcd 3.5 has stopped before it set a version, or Kvorum just after it raised the version."""
+    with pytest.MonkeyPatch.context() as patch:
+        if not has_version:
+            patch.setattr(cluster_work.ClusterVersion, "check", lambda _: None)
+        async with cluster_of(tmp_path, "a") as cluster:
+            node = await primary(cluster)
+            await node.put("k")
+            assert bool(node.server.state.cluster.version) == has_version
+            request = v2(f"/0/members/{node.id:x}/attributes", '{"name":"a"}')
+            node.server.cluster_work.raft._node.propose([Entry(0, 0, EntryType.NORMAL, request)])
+            await node.put("k")
+            index = node.server.cluster_work.snapshots.storage.last_index()
+            await node.stop()
+            patch.undo()
+            await node.start()
+            snapshots = node.server.cluster_work.snapshots
+            await cluster.until("a snapshot", lambda: snapshots.last >= index)
 
 
 @story

@@ -11,6 +11,7 @@ from typing import Any
 from kvorum.common import errors
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.common.pb import membershippb
+from kvorum.common.pb.wire import delimited, tag, varint
 from kvorum.common.telemetry import Telemetry
 from kvorum.common.types import Index, MemberID, Revision, Term
 from kvorum.member.alarm import AlarmStore
@@ -266,3 +267,12 @@ def any_other(chance: random.Random, about: Revision) -> Any:
             membershippb.DowngradeInfoSetRequest(enabled=True, ver="3.6.0"),
         ]
     )
+
+
+def v2(path: str, value: str, method: str = "PUT", request_id: int = 0x1234) -> bytes:
+    """Encode a v2 request as etcd does: all seventeen fields, most of them empty."""
+    out = tag(1, 0) + varint(request_id)
+    for number, text in ((2, method), (3, path), (4, value)):
+        out += delimited(number, text.encode())
+    out += b"\x28\x00" + delimited(6, b"") + b"\x38\x00" + b"\x48\x00\x50\x00\x58\x00"
+    return out + b"".join(tag(number, 0) + b"\0" for number in (12, 13, 14, 15, 16))

@@ -9,12 +9,13 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvorum.common.pb import etcdserverpb as pb
-from kvorum.common.pb.wire import delimited, int64_field, tag, varint
+from kvorum.common.pb.wire import delimited, int64_field, varint
 from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.server.apply.v2request import apply_v2_request, is_v2_request
 from kvorum.member.server.consensus.request import TAGS, encode_request
 from tests.harness.buckets import DictBuckets
+from tests.unit.member.server.applier_kit import v2
 
 
 @pytest.fixture
@@ -22,15 +23,6 @@ def cluster() -> RaftCluster:
     cluster = RaftCluster(7, MemberID(0xAB), DictBuckets())
     cluster.add(ClusterMember(MemberID(0xAB), ("http://127.0.0.1:1",)))
     return cluster
-
-
-def v2(path: str, value: str, method: str = "PUT", request_id: int = 0x1234) -> bytes:
-    """As etcd writes it: all seventeen fields, most of them empty."""
-    out = tag(1, 0) + varint(request_id)
-    for number, text in ((2, method), (3, path), (4, value)):
-        out += delimited(number, text.encode())
-    out += b"\x28\x00" + delimited(6, b"") + b"\x38\x00" + b"\x48\x00\x50\x00\x58\x00"
-    return out + b"".join(tag(number, 0) + b"\0" for number in (12, 13, 14, 15, 16))
 
 
 def test_the_cluster_version(cluster: RaftCluster) -> None:

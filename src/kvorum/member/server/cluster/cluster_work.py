@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from kvorum.common.config import ServerConfig
 from kvorum.common.log import get_logger
 from kvorum.member.membership import RaftCluster, Version, parse_version
-from kvorum.member.raft.types import Entry
+from kvorum.member.raft.types import Entry, EntryType
 from kvorum.member.server.apply.applier import Applier
 from kvorum.member.server.apply.meta import MetaBackend
+from kvorum.member.server.apply.v2request import is_v2_request
 from kvorum.member.server.cluster.downgrade import Downgrades
 from kvorum.member.server.cluster.handover import HandOver
 from kvorum.member.server.cluster.leadership import Leadership
@@ -65,6 +66,7 @@ class ClusterWork:
         self._version = parse_version(self.cluster.version)
         # Whether `expire_leases` is waiting for confirmation from a quorum.
         self._confirming = False
+        self._snapshot_v2_requests()  # the member may have stopped just after the upgrade
 
     def chores(self) -> list[tuple[float, Callable[[], None]]]:
         """Return what the server must call periodically, as pairs of the interval in seconds and
@@ -125,7 +127,18 @@ class ClusterWork:
             self.snapshots.force()
             # Some releases of etcd 3.5 do not keep the members' attributes in their database.
             self.publisher.publish_again()
+        else:
+            self._snapshot_v2_requests()  # etcd 3.5 may have stopped before it set a version
         self.migrate_storage()
+
+    def _snapshot_v2_requests(self) -> None:
+        """Force a snapshot if the log still has v2 requests, which etcd 3.7 cannot read, and no
+        member writes them any more."""
+        if self._version is None or self._version < Version(3, 6):
+            return
+        entries = self.snapshots.unsnapshotted() or ()
+        if any(entry.type is EntryType.NORMAL and is_v2_request(entry.data) for entry in entries):
+            self.snapshots.force()
 
     # The storage
 
