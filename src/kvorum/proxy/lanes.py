@@ -1,14 +1,15 @@
 """Keeps requests that may be expensive off the connections that other clients' calls use.
 
 A member stops reading a connection while it has expensive requests in progress. The cost depends on
-the stored data, so the proxy can only tell from a request's shape that it may be high.
+the stored data, so the proxy can only tell from a request's shape that it may be high. Even a read
+of one key can return a megabyte, so a client may only have a few calls on the shared connections.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from enum import Enum
 from itertools import islice
 from typing import Any, Final
@@ -19,6 +20,8 @@ from kvorum.proxy.messages import FEW_PARTS, parts
 
 LANES: Final = 7
 """The number of lanes for each `Cost`."""
+MAX_SHARED_CALLS: Final = 4
+"""The number of calls that one client may have open in the shared lane."""
 
 
 class Cost(Enum):
@@ -26,6 +29,8 @@ class Cost(Enum):
 
     VALUES = "the values of a few keys"
     RANGES = "many keys"
+    CALLS = "little, but its client has many open calls"
+    STREAM = "any number of responses"
 
 
 class Lanes:
@@ -33,30 +38,37 @@ class Lanes:
 
     def __init__(self) -> None:
         self._open_calls = {cost: [Counter[object]() for _ in range(LANES)] for cost in Cost}
+        self._shared_calls = Counter[object]()
 
-    @contextmanager
-    def choose(self, request: Any, size: int, client: object) -> Iterator[object]:
-        """Hold a lane for a request of ``size`` bytes. None is the lane of all cheap requests.
+    def choose(self, request: Any, size: int, client: object) -> AbstractContextManager[object]:
+        """Hold a lane for a unary request of ``size`` bytes. None is the shared lane."""
+        cost = _cost_of(request) or (Cost.VALUES if size > SMALL else None)
+        if cost is None and self._shared_calls[client] < MAX_SHARED_CALLS:
+            return _counted(self._shared_calls, client, None)
+        return self.hold(cost or Cost.CALLS, client)
+
+    def hold(self, cost: Cost, client: object) -> AbstractContextManager[object]:
+        """Hold one of the lanes for this cost.
 
         A client with open calls stays in their lane, so that it cannot fill all of them. Any other
         client gets the lane with the fewest clients.
         """
-        cost = _cost_of(request) or (Cost.VALUES if size > SMALL else None)
-        if cost is None:
-            yield None
-            return
         lanes = self._open_calls[cost]
         # Starting at a place of its own keeps a client that cancels its calls in one lane, too.
         numbers = ((hash(client) + offset) % LANES for offset in range(LANES))
         number = min(numbers, key=lambda n: -1 if client in lanes[n] else len(lanes[n]))
-        calls = lanes[number]
-        calls[client] += 1
-        try:
-            yield cost, number
-        finally:
-            calls[client] -= 1
-            if not calls[client]:
-                del calls[client]
+        return _counted(lanes[number], client, (cost, number))
+
+
+@contextmanager
+def _counted(calls: Counter[object], client: object, lane: object) -> Iterator[object]:
+    calls[client] += 1
+    try:
+        yield lane
+    finally:
+        calls[client] -= 1
+        if not calls[client]:
+            del calls[client]
 
 
 def _cost_of(request: Any) -> Cost | None:

@@ -51,9 +51,13 @@ class Rewriter:
         """Call ``change`` with each of the `parts` of a message. Raises errors.TooManyOps."""
         has_more = _change_some(remaining, change, FEW_PARTS)
         while has_more:
-            async with self._steps.one_for(client):
-                has_more = _change_some(remaining, change, STEP_PARTS)
-                await asyncio.sleep(0)
+            await self.wait_for_turn(client)
+            has_more = _change_some(remaining, change, STEP_PARTS)
+
+    async def wait_for_turn(self, client: object) -> None:
+        """Return when this client may take a step, such as copying a large message."""
+        async with self._steps.one_for(client):
+            await asyncio.sleep(0)
 
 
 def _change_some(remaining: Iterator[Any], change: Callable[[Any], None], count: int) -> bool:

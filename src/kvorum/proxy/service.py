@@ -19,6 +19,7 @@ from kvorum.client.methods import DELETE, KEEP_ALIVE, MEMBER_LIST, PUT, RANGE, T
 from kvorum.common.errors import Code, EtcdError
 from kvorum.common.failures import log_failure
 from kvorum.common.h2.client.connection import Metadata
+from kvorum.common.h2.core.limits import Limits
 from kvorum.common.h2.core.status import RpcError
 from kvorum.common.h2.server import Call, Method
 from kvorum.common.h2.server.budget import SMALL
@@ -33,7 +34,7 @@ from kvorum.member.server.tasks import Work
 from kvorum.member.server.users import passwords
 from kvorum.proxy import namespace
 from kvorum.proxy.cache import Cache
-from kvorum.proxy.lanes import Lanes
+from kvorum.proxy.lanes import Cost, Lanes
 from kvorum.proxy.messages import MAX_REQUEST_PARTS, Rewriter, parts
 from kvorum.proxy.resolver import Resolver
 from kvorum.proxy.responses import ResponseMemory
@@ -53,6 +54,8 @@ MAX_HASHING: Final = 8
 queue there would make all clients wait for one."""
 EXTRA_COPIES: Final = 2
 """Unlike in a member, a request is also in memory with its prefix, and in the upstream's frames."""
+TURN_SECONDS: Final = Limits().turn_seconds / 8
+"""The server only measures the time for starting a call's task, which is an eighth of the work."""
 
 _WITH_KEYS: Final = (".KV", ".Lease", ".Lock", ".Election")
 _SERVICES: Final = (*_WITH_KEYS, ".Watch", ".Cluster", ".Maintenance", ".Auth")
@@ -161,16 +164,17 @@ class Proxy:
     ) -> None:
         client = client_of(call)
         await self._add_prefix(rpc, request, client)
-        stream, raw = await self.upstream.open(
-            rpc.path, request.SerializeToString(), metadata, on_data=memory.received
-        )
-        async with stream:
-            while raw:
-                call.send(await self._restore(rpc, raw, client))
-                del raw
-                memory.set(stream.buffered)
-                await until_writable(call, 0)
-                raw = await stream.recv() or b""
+        with self._lanes.hold(Cost.STREAM, client) as lane:
+            stream, raw = await self.upstream.open(
+                rpc.path, request.SerializeToString(), metadata, lane=lane, on_data=memory.received
+            )
+            async with stream:
+                while raw:
+                    call.send(await self._restore(rpc, raw, client))
+                    del raw
+                    memory.set(stream.buffered)
+                    await until_writable(call, 0)
+                    raw = await stream.recv() or b""
 
     async def ask(self, path: str, request: Any, metadata: Metadata = ()) -> bytes:
         """Return the response to a unary request, which may be changed, as a client would get it.
@@ -224,6 +228,8 @@ class Proxy:
             await self._rewriter.rewrite(parts(request, MAX_REQUEST_PARTS), add, client)
 
     async def _restore(self, rpc: Rpc, raw: bytes, client: object) -> bytes:
+        if len(raw) > SMALL:  # hundreds of calls may have been waiting for one cached response
+            await self._rewriter.wait_for_turn(client)
         if not self._prefix or not rpc.service.endswith(_WITH_KEYS):
             return raw
         response, remove = (

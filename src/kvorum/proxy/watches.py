@@ -304,7 +304,8 @@ class WatchCall:
             self.end(request.cancel_request.watch_id)
         elif request.HasField("progress_request"):
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._report_progress(), PROGRESS_SECONDS)
+                async with asyncio.timeout(PROGRESS_SECONDS):
+                    await self._report_progress()
 
     async def _report_progress(self) -> None:
         """Respond once all watchers have all events up to the current revision. Like a member,

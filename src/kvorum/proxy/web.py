@@ -35,7 +35,8 @@ def http_handler(
 
     async def health(request: HttpRequest) -> HttpResponse:
         try:
-            await asyncio.wait_for(proxy.ask(RANGE.path, pb.RangeRequest(key=b"a")), timeout=1)
+            async with asyncio.timeout(1):
+                await proxy.ask(RANGE.path, pb.RangeRequest(key=b"a"))
         except (RpcError, TimeoutError) as error:
             text = getattr(error, "message", "context deadline exceeded")
             # A cluster that requires authentication has answered, too.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -12,7 +13,7 @@ from kvorum.common import errors
 from kvorum.common.h2.core import RpcError
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.proxy import cache
-from kvorum.proxy.lanes import Lanes
+from kvorum.proxy.lanes import MAX_SHARED_CALLS, Lanes
 from kvorum.proxy.messages import MAX_REQUEST_PARTS, Rewriter, parts
 from kvorum.proxy.service import Options, Proxy
 from tests.harness.loops import story
@@ -116,6 +117,26 @@ async def test_writes_that_read_large_values_do_not_delay_other_calls(
         await other("Txn", success=[put], failure=[read])
         assert sum(txn.done() for txn in txns) < 800
         await asyncio.gather(*txns)
+
+
+def test_a_client_has_only_a_few_calls_in_the_shared_lane() -> None:
+    lanes, request = Lanes(), pb.RangeRequest(key=b"a")
+    for _ in range(2):
+        with ExitStack() as stack:
+            taken = [stack.enter_context(lanes.choose(request, 3, "stranger")) for _ in range(100)]
+            assert taken.count(None) == MAX_SHARED_CALLS
+            assert stack.enter_context(lanes.choose(request, 3, "other")) is None
+
+
+@story
+async def test_one_large_response_is_passed_on_per_turn() -> None:
+    upstream = Mock(ask=AsyncMock(return_value=bytes(1_000_000)))
+    proxy = Proxy(upstream, Options("", "", "", "", False, False), "")
+    request = pb.RangeRequest(key=b"a", serializable=True)
+    reads = [asyncio.create_task(proxy.ask(RANGE.path, request)) for _ in range(100)]
+    await reads[0]
+    assert sum(read.done() for read in reads) < 5
+    await asyncio.gather(*reads)
 
 
 def test_a_range_inside_a_write_has_other_lanes_than_a_single_key() -> None:

@@ -39,7 +39,7 @@ from kvorum.member.bootstrap.names import Names, SrvRecord, client_services
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.errors import StartError
 from kvorum.proxy.gateway import TcpGateway
-from kvorum.proxy.service import Options, Proxy
+from kvorum.proxy.service import TURN_SECONDS, Options, Proxy
 from kvorum.proxy.upstream import Upstream
 from kvorum.proxy.web import http_handler
 
@@ -171,7 +171,8 @@ async def grpc_proxy(flags: Flags) -> None:
     listeners = Listeners(reuse_port=False)
     serve = partial(listeners.serve, acceptor=Security(config).clients)
     bound = _listen(config.listen_client_urls[0], members)
-    server = partial(GrpcServer, limits=client_limits(config), budget=budget)
+    server_limits = client_limits(config).changed(turn_seconds=TURN_SECONDS)
+    server = partial(GrpcServer, limits=server_limits, budget=budget)
     await serve(bound, server(proxy.methods, web(pprof=flags["enable-pprof"])))
     await serve(listeners.bind(config.listen_metrics_urls), server({}, web(pprof=False)))
     chores = [follow_files([dialing])] if dialing else []
