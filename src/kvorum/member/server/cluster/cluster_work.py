@@ -121,10 +121,10 @@ class ClusterWork:
                 prev_cluster_version=str(before),
                 new_cluster_version=str(after),
             )
-            self.snapshots.force()
+            self.snapshots.force(self.applier.index)
         elif before and after and Version(3, 4) <= before < Version(3, 6) <= after:
             # etcd 3.7 cannot read the entries for the v2 store, so it could not take over again.
-            self.snapshots.force()
+            self.snapshots.force(self.applier.index)
             # Some releases of etcd 3.5 do not keep the members' attributes in their database.
             self.publisher.publish_again()
         else:
@@ -132,13 +132,14 @@ class ClusterWork:
         self.migrate_storage()
 
     def _snapshot_v2_requests(self) -> None:
-        """Force a snapshot if the log still has v2 requests, which etcd 3.7 cannot read, and no
-        member writes them any more."""
+        """Force a snapshot if the log may still have v2 requests, which etcd 3.7 cannot read, and
+        no member writes them any more."""
         if self._version is None or self._version < Version(3, 6):
             return
-        entries = self.snapshots.unsnapshotted() or ()
-        if any(entry.type is EntryType.NORMAL and is_v2_request(entry.data) for entry in entries):
-            self.snapshots.force()
+        entries = self.snapshots.unsnapshotted()
+        requests = (entry.data for entry in entries or () if entry.type is EntryType.NORMAL)
+        if entries is None or any(map(is_v2_request, requests)):
+            self.snapshots.force(self.applier.index)
 
     # The storage
 

@@ -80,16 +80,15 @@ class SnapshotTaker:
         self._memory_count = min(self.count, MEMORY_COUNT)
         self._running = False  # whether a snapshot is being written to disk
         self._purging = False
-        self._forced = False
+        self._forced_index = Index(0)
         self._committed = Index(0)
         self._kept: deque[tuple[Index, int]] = deque()
         """The entries in memory, grouped by the cuts at which they were counted: the index of the
         last applied entry, and the total size in bytes since the previous cut."""
 
-    def force(self) -> None:
-        """Take a snapshot after the next commit, even if only one entry has been applied since the
-        last one."""
-        self._forced = True
+    def force(self, index: Index) -> None:
+        """Take a snapshot as soon as the entry at ``index`` is committed to the database."""
+        self._forced_index = index
 
     def unsnapshotted(self) -> list[Entry] | None:
         """Return the entries after the last snapshot, or None if some of them are no longer in
@@ -109,7 +108,8 @@ class SnapshotTaker:
     def _is_due(self, index: Index) -> bool:
         """Whether to take a snapshot at ``index``. As in etcd, there are ``count`` entries between
         two snapshots: if it is 10, the snapshots are at 11, 22, 33..."""
-        return not self._running and index - self.last > (0 if self._forced else self.count)
+        is_forced = self.last < self._forced_index <= index
+        return not self._running and (is_forced or index - self.last > self.count)
 
     def applied(self, batch: Applied) -> None:
         """If a snapshot is due, commit without waiting for the next regular commit."""
@@ -129,7 +129,6 @@ class SnapshotTaker:
         if not self._is_due(index):
             return
         self._running = True
-        self._forced = False
         lg.info(
             "triggering snapshot",
             local_member_applied_index=index,
