@@ -29,8 +29,10 @@ class Cost(Enum):
 
     VALUES = "the values of a few keys"
     RANGES = "many keys"
+    SCANS = "many keys, without writing"
     CALLS = "little, but its client has many open calls"
     STREAM = "any number of responses"
+    WAITING = "little, but the call stays open until another client acts"
 
 
 class Lanes:
@@ -40,19 +42,19 @@ class Lanes:
         self._open_calls = {cost: [Counter[object]() for _ in range(LANES)] for cost in Cost}
         self._shared_calls = Counter[object]()
 
-    def choose(self, request: Any, size: int, client: object) -> AbstractContextManager[object]:
-        """Hold a lane for a unary request of ``size`` bytes. None is the shared lane."""
-        cost = _cost_of(request) or (Cost.VALUES if size > SMALL else None)
-        if cost is None and self._shared_calls[client] < MAX_SHARED_CALLS:
-            return _counted(self._shared_calls, client, None)
-        return self.hold(cost or Cost.CALLS, client)
-
-    def hold(self, cost: Cost, client: object) -> AbstractContextManager[object]:
-        """Hold one of the lanes for this cost.
+    def choose(
+        self, request: Any, size: int, client: object, cost: Cost | None = None
+    ) -> AbstractContextManager[object]:
+        """Hold a lane for a request of ``size`` bytes. None is the lane of all cheap requests. Pass
+        the ``cost`` if it follows from the method.
 
         A client with open calls stays in their lane, so that it cannot fill all of them. Any other
         client gets the lane with the fewest clients.
         """
+        cost = cost or _cost_of(request) or (Cost.VALUES if size > SMALL else None)
+        if cost is None and self._shared_calls[client] < MAX_SHARED_CALLS:
+            return _counted(self._shared_calls, client, None)
+        cost = cost or Cost.CALLS
         lanes = self._open_calls[cost]
         # Starting at a place of its own keeps a client that cancels its calls in one lane, too.
         numbers = ((hash(client) + offset) % LANES for offset in range(LANES))
@@ -72,6 +74,8 @@ def _counted(calls: Counter[object], client: object, lane: object) -> Iterator[o
 
 
 def _cost_of(request: Any) -> Cost | None:
+    if isinstance(request, pb.RangeRequest):
+        return Cost.SCANS if request.range_end else None
     if isinstance(request, pb.PutRequest):
         return Cost.VALUES if request.prev_kv or request.ignore_value else None
     if not isinstance(request, pb.DeleteRangeRequest | pb.TxnRequest):

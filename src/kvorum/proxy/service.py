@@ -54,8 +54,8 @@ MAX_HASHING: Final = 8
 queue there would make all clients wait for one."""
 EXTRA_COPIES: Final = 2
 """Unlike in a member, a request is also in memory with its prefix, and in the upstream's frames."""
-TURN_SECONDS: Final = Limits().turn_seconds / 8
-"""The server only measures the time for starting a call's task, which is an eighth of the work."""
+TURN_SECONDS: Final = Limits().turn_seconds / 4
+"""The server only measures the time for starting a call's task, which is a fraction of the work."""
 
 _WITH_KEYS: Final = (".KV", ".Lease", ".Lock", ".Election")
 _SERVICES: Final = (*_WITH_KEYS, ".Watch", ".Cluster", ".Maintenance", ".Auth")
@@ -63,6 +63,7 @@ _CHANGE_NO_KEYS: Final = ("Range", "LeaseGrant", "LeaseTimeToLive", "LeaseKeepAl
 _WITH_PASSWORD: Final = ("Authenticate", "UserAdd", "UserChangePassword")
 _REPEATABLE: Final = ("Range", "LeaseTimeToLive", "LeaseLeases")
 _WAITING: Final = ("Lock", "Campaign")
+_COSTS: Final = dict.fromkeys((*_WAITING, "Observe"), Cost.WAITING)
 
 Reply = Callable[[], Awaitable[None]]
 
@@ -164,7 +165,7 @@ class Proxy:
     ) -> None:
         client = client_of(call)
         await self._add_prefix(rpc, request, client)
-        with self._lanes.hold(Cost.STREAM, client) as lane:
+        with self._lanes.choose(request, 0, client, _COSTS.get(rpc.name, Cost.STREAM)) as lane:
             stream, raw = await self.upstream.open(
                 rpc.path, request.SerializeToString(), metadata, lane=lane, on_data=memory.received
             )
@@ -199,7 +200,7 @@ class Proxy:
         message = request.SerializeToString()
 
         async def forward(message: bytes) -> bytes:
-            with self._lanes.choose(request, len(message), client) as lane:
+            with self._lanes.choose(request, len(message), client, _COSTS.get(rpc.name)) as lane:
                 return await self.upstream.ask(path, message, metadata, on_data=on_data, lane=lane)
 
         is_cached = path == RANGE.path and request.serializable
@@ -215,6 +216,8 @@ class Proxy:
                 self.cache.clear()
         if is_cached and memory:
             memory.share(raw)
+        if is_cached and len(raw) > SMALL:  # hundreds of calls may have waited for this response
+            await self._rewriter.wait_for_turn(client)
         if in_order:
             if is_cached and _revision(raw) < least:
                 request.serializable = False
@@ -228,8 +231,6 @@ class Proxy:
             await self._rewriter.rewrite(parts(request, MAX_REQUEST_PARTS), add, client)
 
     async def _restore(self, rpc: Rpc, raw: bytes, client: object) -> bytes:
-        if len(raw) > SMALL:  # hundreds of calls may have been waiting for one cached response
-            await self._rewriter.wait_for_turn(client)
         if not self._prefix or not rpc.service.endswith(_WITH_KEYS):
             return raw
         response, remove = (

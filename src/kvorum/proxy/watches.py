@@ -48,6 +48,8 @@ STEP_WATCHERS: Final = 100
 """How many watchers of a call that has ended are removed per turn of the event loop."""
 PROGRESS_SECONDS: Final = 0.5
 """How long to wait for progress. Members ignore the request while a watch catches up."""
+_LANE: Final = "watches"
+"""A watch may replay much history, so watches share no connection with other calls."""
 _FILTERS: Final = (pb.WatchCreateRequest.NOPUT, pb.WatchCreateRequest.NODELETE)
 _PROGRESS: Final = pb.WatchRequest(progress_request=pb.WatchProgressRequest()).SerializeToString()
 
@@ -146,7 +148,9 @@ class WatchFeed:
             newest = next(reversed(self.watchers)).owner.metadata
             metadata = tuple(one for one in newest if one != NEEDS_LEADER)
             try:
-                self._stream, raw = await self._hub.upstream.open(WATCH.path, request, metadata)
+                self._stream, raw = await self._hub.upstream.open(
+                    WATCH.path, request, metadata, lane=_LANE
+                )
                 try:
                     while raw and self._take(await self._decode(raw)):
                         raw = await self._stream.recv() or b""
@@ -259,7 +263,9 @@ class WatchCall:
         """Ask for the current revision, and whether the reads are allowed. Members check both
         branches of a transaction, but never execute this one."""
         check = pb.TxnRequest(failure=reads).SerializeToString()
-        ask = partial(self._hub.upstream.ask, TXN.path, check, self.metadata, is_read=True)
+        ask = partial(
+            self._hub.upstream.ask, TXN.path, check, self.metadata, is_read=True, lane=_LANE
+        )
         return self._hub.checks.join((check, self.metadata), ask)
 
     async def _create(self, create: Any, check: Callable[[], Awaitable[bytes]]) -> None:
