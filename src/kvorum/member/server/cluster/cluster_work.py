@@ -66,7 +66,8 @@ class ClusterWork:
         self._version = parse_version(self.cluster.version)
         # Whether `expire_leases` is waiting for confirmation from a quorum.
         self._confirming = False
-        self._snapshot_v2_requests()  # the member may have stopped just after the upgrade
+        if self.snapshots.unsnapshotted():
+            self._snapshot_v2_requests()  # the member may have stopped just after the upgrade
 
     def chores(self) -> list[tuple[float, Callable[[], None]]]:
         """Return what the server must call periodically, as pairs of the interval in seconds and
