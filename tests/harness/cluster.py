@@ -79,6 +79,11 @@ def wait_version(member: Member) -> None:
     wait_for(lambda: b"not_decided" not in member.http("/version")[1], "cluster version")
 
 
+def wait_storage_version(member: Member) -> None:
+    """etcd 3.7 writes it up to four seconds after it has started."""
+    wait_for(lambda: b'"storage":"3.7' in member.http("/version")[1], "storage version")
+
+
 def add_member(new: Member, cluster: Sequence[Member], *, is_learner: bool = False) -> None:
     """Add a member to the configuration without starting it."""
     wait_version(cluster[0])  # nobody can join before that

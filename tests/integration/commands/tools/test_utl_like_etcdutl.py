@@ -10,6 +10,7 @@ import pytest
 from kvorum.member.raft.codec import decode_conf_change
 from kvorum.member.wal.reading import latest_snapshot, read_log
 from tests.harness.binaries import Binaries
+from tests.harness.cluster import wait_storage_version
 from tests.harness.member import MemberFactory
 from tests.integration.commands.tools.utl_kit import Etcdutl, Kvorumutl, copied, flags_in
 
@@ -90,7 +91,7 @@ def originals(
     again, leases, and a compaction at revision 6."""
     folder = tmp_path_factory.mktemp("originals")
     member = module_members(new_reference.etcd)
-    member.start()
+    wait_storage_version(member.start())
 
     def ctl(*args: str) -> None:
         command = [str(new_reference.etcdctl), f"--endpoints={member.endpoint}", *args]

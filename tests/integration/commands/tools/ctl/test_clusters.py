@@ -162,7 +162,8 @@ def test_an_alarm(new_reference: Binaries, module_members: MemberFactory) -> Non
 
 def plain(out: bytes) -> bytes:
     """Without what changes; Go's texts have one space or two, by build."""
-    return re.sub(rb'"took":"[^"]*"|"raft\w*Index":\d+| ', b"", out)
+    changing = rb'"took":"[^"]*"|"(raft\w*Index|dbSize(InUse)?)":\d+|,"storageVersion":"[^"]*"| '
+    return re.sub(changing, b"", out)
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from tests.harness.binaries import Binaries
-from tests.harness.cluster import start_all
+from tests.harness.cluster import start_all, wait_storage_version
 from tests.harness.forked import Forked, launcher
 from tests.harness.member import Member, MemberFactory
 from tests.harness.ports import free_port
@@ -60,6 +60,8 @@ class Twins:
         flags += [*QUICK_FLAGS, "--quota-backend-bytes=33554432"]
         self.theirs, self.ours = (make(tools.etcd, flags=flags) for _ in range(2))
         start_all((self.theirs, self.ours))
+        wait_storage_version(self.theirs)
+        wait_storage_version(self.ours)
 
     def run(
         self, args: Sequence[str], given: bytes = b"", **environ: str
