@@ -458,11 +458,12 @@ def _index_believed_unseen(p: Patches) -> None:
         async def hasty(self: Any) -> None:
             async def commit() -> None: ...
 
-            self._backend.commit = commit
+            backend = self._backend
+            backend.commit = commit
             try:
                 await write(self)
             finally:
-                del self._backend.commit
+                vars(backend).pop("commit", None)  # two writes may overlap
 
         return hasty
 
@@ -644,9 +645,9 @@ def _progress_for_all(p: Patches) -> None:
 def _lease_ends_key_by_key(p: Patches) -> None:
     """The keys of a lease go one after the other, each in a revision of its own."""
 
-    def revoke(self: Any, request: Any) -> bytes:
-        for key in self._lessor.revoke(LeaseID(request.ID)):
-            write = self._store.write()
+    def revoke(self: StateMachine, request: Any) -> bytes:
+        for key in self.lessor.revoke(LeaseID(request.ID)):
+            write = self.store.write()
             write.delete_range(key, b"")
             write.end()
         return b""

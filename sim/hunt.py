@@ -23,14 +23,21 @@ class Catch:
 
 
 def search(name: str) -> Catch:
-    """Run seeds with a bug until it is found, or until it should have been."""
+    """Run seeds with a bug until it is found, or until it should have been. A failure does not
+    count if the seed also fails without the bug, or if the bug's patch no longer fits the code."""
     bug = BUGS[name]
-    with bug.planted():
-        fit = (seed for seed in count(1) if not bug.fault or getattr(draw(seed).faults, bug.fault))
-        for number, seed in enumerate(islice(fit, bug.within), 1):
+    fit = (seed for seed in count(1) if not bug.fault or getattr(draw(seed).faults, bug.fault))
+    for number, seed in enumerate(islice(fit, bug.within), 1):
+        with bug.planted():
             report = run(seed)
-            if not report.ok:
-                return Catch(name, number, f"seed {seed}, {_head(report.wrong[0])}")
+        if report.ok:
+            continue
+        how = f"seed {seed}, {_head(report.wrong[0])}"
+        if any(error in report.wrong[0] for error in ("AttributeError", "TypeError")):
+            return Catch(name, 0, f"the patch is outdated: {how}")
+        if not run(seed).ok:
+            return Catch(name, 0, f"fails without the bug, too: {how}")
+        return Catch(name, number, how)
     return Catch(name, 0, "")
 
 

@@ -18,6 +18,7 @@ from zlib import crc32
 from kvorum.common.log import shared
 from kvorum.common.pb import etcdserverpb as pb
 from kvorum.member.mvcc.integrity import check_store, damaged_records
+from kvorum.member.server.snapshots.snapshotter import SnapshotTaker
 from kvorum.testing.watch_guarantees import Watch
 from sim import verdicts, words
 from sim.calls import Outcome
@@ -187,9 +188,7 @@ class Run:
         """Keep only the newest segment, and much more often than members do by themselves."""
         for member in self.cluster.serving():
             assert member.server is not None
-            self.world.after(
-                0.0, member.server.upkeep.snapshots.purge, 1, 1, process=member.process
-            )
+            self.world.after(0.0, _purge, member.server.upkeep.snapshots, process=member.process)
         # Each purge syncs, so a slow disk would never catch up.
         if not self.nemesis.stopped:
             self.world.after(0.5, self._purge_logs)
@@ -481,3 +480,7 @@ def _unraisable() -> Iterator[None]:
 
 
 __all__ = ["Process", "Report", "Run", "run"]
+
+
+def _purge(snapshots: SnapshotTaker) -> None:
+    snapshots.purge(1, 1, on_more=lambda: _purge(snapshots))

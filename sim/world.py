@@ -12,13 +12,15 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextvars import Context
 from heapq import heappop, heappush
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVarTuple
 
 if TYPE_CHECKING:
     from sim.process import Process
 
 EPOCH: Final = 1_700_000_000.0
 """The wall clock's time at the start of every run."""
+
+_Args = TypeVarTuple("_Args")
 
 
 class Handle:
@@ -97,8 +99,8 @@ class World:
     def after(
         self,
         delay: float,
-        callback: Callable[..., object],
-        *args: Any,
+        callback: Callable[[*_Args], object],
+        *args: *_Args,
         process: Process | None = None,
         context: Context | None = None,
     ) -> Handle:
