@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
+from unittest.mock import patch
 
 import lmdb
 
@@ -105,7 +106,8 @@ def simulated(world: World, *, checks_index: bool = False) -> Iterator[System]:
         # These are imported inside of functions.
         undo += [(modules, "shutil", shutil), (modules, "fcntl", fcntl)]
         modules["shutil"], modules["fcntl"] = system.shutil, system.fcntl
-        yield system
+        with patch.object(indexer.Indexer, "_save", _after_commit(indexer.Indexer._save)):
+            yield system
     finally:
         for defaults in segment_sizes:
             defaults["segment_size"] = encoder.SEGMENT_SIZE
@@ -113,6 +115,20 @@ def simulated(world: World, *, checks_index: bool = False) -> Iterator[System]:
             del names["open"]
         for names, name, real in undo:
             names[name] = real
+
+
+def _after_commit(save: Callable[..., None]) -> Callable[..., None]:
+    """Check that the index is never written before its records. A crash between the two is too rare
+    to rely on."""
+
+    def checked(self: indexer.Indexer, layer: Any, reached: stored.Reached, *, paced: bool) -> None:
+        backend, last = self._backend, reached.last
+        if backend._key.overlay.get(last) or backend._key.frozen.get(last):
+            # The record may be a repaired copy of a committed one.
+            assert backend.committed_revisions(last, 1), "the index is ahead of the database"
+        save(self, layer, reached, paced=paced)
+
+    return checked
 
 
 def _stand_ins(world: World, system: System) -> dict[int, tuple[object, object]]:
